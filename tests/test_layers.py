@@ -1,6 +1,6 @@
-"""The import law of docs/architecture.md: a module imports its own folder or an earlier layer, never a later one.
+"""Enforces the import rule of docs/architecture.md: a module imports only its own package or an earlier layer.
 
-Method: the imports are read from the source by ast, those inside functions too.
+Imports, including those inside functions, are read from the source with ast.
 """
 
 from __future__ import annotations
@@ -48,16 +48,16 @@ LAYERS = (
 )
 SHARED = ("kvstore.base", "kvstore.operations", "kvstore.wire")
 ONLY_BASE = ("kvstore.client",)
-"""A client may be installed without the server's parts in mind: it knows the wire, nothing else."""
+"""The client must work without the server's components: it depends only on the wire protocol."""
 PURE_STDLIB = frozenset(
     {"__future__", "bisect", "collections", "dataclasses", "enum", "itertools", "random", "struct", "typing"}
 )
 """What raft/ may import: no clock, no I/O, no threads, no codec."""
 PURE_VALUES = {"msgspec": {"Struct"}}
-"""And from elsewhere: what its values are made of (raft/types), which is no codec by itself."""
+"""Third-party names that raft/ may import: the base class of its value types (raft/types), which is not a codec."""
 
 GOSSIP_IO = {"driver.py", "endpoint.py", "push_pull.py", "resolver.py"}
-"""The only files of kvstore/gossip that see a loop or a socket; all else takes time and chance as arguments."""
+"""The only files in kvstore/gossip that use a loop or a socket. The rest take time and randomness as arguments."""
 PURE_GOSSIP = PURE_STDLIB | {"cryptography", "hashlib", "heapq", "hmac", "math", "msgspec", "re"}
 
 
@@ -187,7 +187,7 @@ def test_no_import_cycles() -> None:
 
 
 def test_every_third_party_import_is_a_dependency() -> None:
-    """What the package imports is what pyproject.toml names (tests' own needs are in the `test` extra)."""
+    """The package's imports match the dependencies in pyproject.toml. Test dependencies are in the `test` extra."""
     import tomllib
 
     project = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]

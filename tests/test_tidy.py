@@ -16,7 +16,7 @@ FUNCTION_LINES_MAX = 70
 SOURCES = sorted([*ROOT.glob("raft/**/*.py"), *ROOT.glob("kvstore/**/*.py"), *ROOT.glob("jepsen/**/*.py")])
 EMPTY_NAMES = {"utils", "util", "helpers", "common", "misc", "manager"}
 TWINS = {"kvstore.storage.memory", "kvstore.transport.memory"}
-"""What simulations run on instead of LMDB and WebSockets; the conformance suites hold them to the same protocols."""
+"""In-memory stand-ins for LMDB and WebSockets in simulations. Conformance suites hold them to the same protocols."""
 ENTRY_POINTS = {"kvstore.testing.checked_load", "kvstore.pytest_plugin", "kvstore.cli.__main__", "kvstore.cli.main"}
 BANNED = {
     r"\btime\.sleep\(": "a sleep blocks the loop or hides a race",
@@ -57,7 +57,7 @@ def _check_tidy(path: Path) -> None:
 
 
 def test_no_module_is_dead() -> None:
-    """Every module is imported by another one or named there as a command's, is an entry point, or a package."""
+    """Every module is imported by another, is registered as a CLI command, is an entry point, or is a package."""
     modules = {".".join(path.relative_to(ROOT).with_suffix("").parts): path for path in SOURCES}
     texts = {name: path.read_text() for name, path in modules.items()}
     dead = []
@@ -74,7 +74,7 @@ def test_no_module_is_dead() -> None:
 
 
 def test_no_test_file_is_imported() -> None:
-    """What several files share has a module of its own. Otherwise running one file would import many others."""
+    """Shared test code belongs in its own module. Otherwise running one test file would import many others."""
     imported = re.compile(r"^ *from tests[\w.]*(\.test_\w+ import| import .*\btest_)", re.MULTILINE)
     assert [
         str(path.relative_to(ROOT)) for path in ROOT.glob("tests/**/*.py") if imported.search(path.read_text())
@@ -82,7 +82,7 @@ def test_no_test_file_is_imported() -> None:
 
 
 def test_project_speaks_only_of_itself() -> None:
-    """No path of a development machine, in any file that git holds."""
+    """No file tracked by git contains a path from a development machine."""
     import subprocess
 
     if not (ROOT / ".git").exists():

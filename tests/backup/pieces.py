@@ -1,4 +1,4 @@
-"""Backups made by hand: pieces of any keys, without a cluster."""
+"""Builds backups with arbitrary keys, without a cluster."""
 
 from __future__ import annotations
 
@@ -71,7 +71,7 @@ def blocks_of(data: Data, *, shard: int = 2, per_block: int = 3) -> list[bytes]:
 
 
 def stream_of(head: PieceHeader, data: Data) -> bytes:
-    """As a node sends it."""
+    """Encode a backup segment as a node streams it."""
     blocks = blocks_of(data, shard=head.shard)
     size = sum(len(DATA + PREFIX + key) + len(record.value) + 28 for key, record in data.items())
     end = PieceEnd(len(blocks), len(data), size)
@@ -98,7 +98,7 @@ def add_piece(destination: Destination, head: PieceHeader, data: Data) -> PieceI
 
 
 def take_over(destination: Destination, *, cluster: str = CLUSTER, now_ms: int = NOW_MS):
-    """The pieces that were kept, and what was said of the others."""
+    """Return the segments that were kept and the messages about those that were dropped."""
     pieces, dropped = [], []
     taking = destination.take_over(cluster=cluster, now_ms=now_ms, on_piece=pieces.append, on_dropped=dropped.append)
     assert asyncio.run(taking) == pieces
@@ -111,7 +111,7 @@ def seal(destination: Destination, pieces: Sequence[PieceInfo]) -> None:
 
 
 def tar_of(folder: Path, path: Path) -> None:
-    """As people make one of a folder that is a backup."""
+    """Archive a backup directory the way a user would with tar."""
     with tarfile.open(path, "w", format=tarfile.GNU_FORMAT) as tar:
         for one in sorted(folder.iterdir()):
             if one.suffix != PART:
@@ -133,7 +133,7 @@ def write_backup(folder: Path, data: Data, cuts: Sequence[bytes]) -> Manifest:
 
 
 def take_backup(path: Path) -> int:
-    """As kvctl does it, with two pieces; how many were there."""
+    """Take a two-segment backup as kvctl does. Return the number of segments that already existed."""
     with place_for(path) as folder:
         pieces, _ = take_over(folder)
         kept = len(pieces)

@@ -1,4 +1,4 @@
-"""kvctl as a process of its own, to be waited for or killed."""
+"""Runs kvctl as a subprocess that a test can wait for or kill."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ async def start(endpoints: Sequence[str], *arguments: str) -> asyncio.subprocess
 
 
 async def end_of(process: asyncio.subprocess.Process) -> tuple[int, bytes, str]:
-    """(exit code, stdout, stderr)"""
+    """Wait for the process to exit and return (exit code, stdout, stderr)."""
     async with asyncio.timeout(SECONDS_MAX):
         out, err = await process.communicate()
     assert process.returncode is not None
@@ -32,21 +32,21 @@ async def end_of(process: asyncio.subprocess.Process) -> tuple[int, bytes, str]:
 
 
 async def kvctl(endpoints: Sequence[str], *arguments: str) -> Any:
-    """The JSON that it answers; it must succeed."""
+    """Run kvctl, assert that it succeeds and return its decoded JSON output."""
     code, out, err = await end_of(await start(endpoints, *arguments, "-o", "json"))
     assert code == 0, (arguments, err)
     return msgspec.json.decode(out)
 
 
 async def kvctl_fails(endpoints: Sequence[str], *arguments: str) -> str:
-    """What it says when it fails."""
+    """Run kvctl, assert that it exits with code 1 and return its stderr."""
     code, _, err = await end_of(await start(endpoints, *arguments))
     assert code == 1, (arguments, code, err)
     return err
 
 
 async def kill(process: asyncio.subprocess.Process) -> None:
-    """As by kill -9."""
+    """Kill the process with SIGKILL and wait for it to exit."""
     process.kill()
     code, _, _ = await end_of(process)
     assert code == -9

@@ -153,7 +153,7 @@ def test_a_tar_with_something_else_in_it(tmp_path: Path, member: tarfile.TarInfo
 
 
 def test_sizes_that_lie(tmp_path: Path) -> None:
-    """Below nothing, where a reader would go round for ever; and beyond the end."""
+    """Covers a negative size, which could make the reader loop forever, and a size past the end of the file."""
     path = tmp_path / "monday.tar"
     for size in (-512, 1 << 60):
         member = _member("piece-000001.kvb")

@@ -49,7 +49,7 @@ def keys_of(number: int) -> tuple[bytes, bytes]:
 
 @dataclass
 class Load:
-    """Writers that rewrite, and now and then delete, both keys of a group in one batch."""
+    """Writers that overwrite, and occasionally delete, both keys of a key group in one batch."""
 
     client: Client
     rng: random.Random = field(default_factory=lambda: random.Random(11))
@@ -78,7 +78,7 @@ class Load:
             self.history.setdefault(key, []).append((revision, value))
 
     def at(self, key: bytes, revision: int) -> bytes | None:
-        """What a reader of the shard at this revision would have found."""
+        """Return the key's value as of this revision of its shard."""
         found = None
         for changed, value in self.history.get(key, ()):
             if changed <= revision:
@@ -86,7 +86,7 @@ class Load:
         return found
 
     async def has_gone_round(self, cluster: LocalCluster) -> None:
-        """Until each writer has written, and heard of, more than what was in progress."""
+        """Wait until each writer has finished its current round of writes."""
         before = list(self.rounds)
 
         async def gone() -> bool:
@@ -119,7 +119,7 @@ def check_pieces(folder: Path, load: Load, acknowledged: dict[bytes, int]) -> Ma
 
 @dataclass
 class Disturbances:
-    """Splits, merges and changes of leaders, each kind as fast as the cluster does them."""
+    """Runs splits, merges and leader transfers, each as fast as the cluster completes them."""
 
     cluster: LocalCluster
     client: Client
@@ -129,7 +129,7 @@ class Disturbances:
 
     async def run(self, kind: str, once: Callable[[], Awaitable[object]]) -> None:
         while not self.stopped:
-            with contextlib.suppress(KVError):  # another one is at this shard just now
+            with contextlib.suppress(KVError):  # another operation is in progress on this shard
                 await once()
                 self.counts[kind] += 1
             await asyncio.sleep(0.05)
@@ -190,7 +190,7 @@ async def everything(client: Client) -> list[Item]:
 
 
 async def filled(client: Client) -> list[Item]:
-    """Keys with different revisions and versions, of any bytes."""
+    """Write random binary keys with varying revisions and key versions, and return all items."""
     rng = random.Random(6)
     keys = [rng.randbytes(rng.randint(1, 480)) for _ in range(400)] + [bytes([one]) for one in range(256)]
     for part in (keys, keys[::3], keys[::5]):
@@ -255,7 +255,7 @@ async def test_keyspaces_are_made_again(tmp_path: Path) -> None:
             ["default", "first", "orders"],
         )
     async with LocalCluster(1) as cluster, cluster.client() as client, cluster.client(keyspace="orders") as orders:
-        await cluster.nodes["n1"].admin.keyspaces.create("orders", None)  # with another number than it had
+        await cluster.nodes["n1"].admin.keyspaces.create("orders", None)  # gets a different number than in the backup
         await kvctl(cluster.endpoints, "restore", folder)
         assert [await everything(client), await everything(orders)] == before
         rows = {row["name"]: row["number"] for row in await cluster.nodes["n1"].admin.keyspaces.all()}
@@ -264,7 +264,7 @@ async def test_keyspaces_are_made_again(tmp_path: Path) -> None:
 
 
 async def test_nodes_that_have_other_names_here(tmp_path: Path) -> None:
-    """As containers seen from their host: what the nodes call each other can't be reached, the endpoints can."""
+    """The endpoints are reachable but the advertised addresses are not, as with containers seen from their host."""
     folder = str(tmp_path / "backup")
     elsewhere = "127.0.0.1:1"
     async with LocalCluster(1, advertise=elsewhere) as cluster, aiohttp.ClientSession() as http:
@@ -279,8 +279,8 @@ async def test_nodes_that_have_other_names_here(tmp_path: Path) -> None:
 
 
 async def test_revisions_that_clients_remember_never_stand_for_something_else(tmp_path: Path) -> None:
-    """A client holds the revision of a write that came after the backup: with it nothing is overwritten in the restored
-    cluster, also where the key is written there again and again; the one from before the backup is as good as ever."""
+    """A revision issued after the backup never satisfies a CAS in the restored cluster, even after repeated writes
+    there. A revision from before the backup remains valid."""
     folder = str(tmp_path / "backup")
     async with LocalCluster(1) as cluster, cluster.client() as client:
         kept = await client.put(b"a", b"1")
@@ -350,7 +350,7 @@ def _has(folder: Path, pieces: int) -> Callable[[], Awaitable[bool]]:
 
 
 async def test_nodes_that_die_meanwhile(tmp_path: Path) -> None:
-    """One of three is gone before, and the one that is asked goes in the middle: the others have it all."""
+    """The node that serves the backup is killed midway, and kvctl completes the backup from the other two."""
     folder = tmp_path / "backup"
     async with LocalCluster(3) as cluster, cluster.client() as client:
         rng = random.Random(2)

@@ -69,7 +69,7 @@ def test_a_restore_of_an_etcd_snapshot_points_to_import(tmp_path: Path) -> None:
 
 @pytest.mark.parametrize("arguments", [("PATH",), ("take", "PATH"), ("--rate", "5", "PATH"), ("PATH", "--no-compress")])
 def test_ways_to_take_one(tmp_path: Path, arguments: tuple[str, ...]) -> None:
-    """Nobody answers; that is said, and the folder can take one later."""
+    """The arguments are accepted. kvctl reports the unreachable cluster and leaves the directory empty for a retry."""
     path = tmp_path / "new"
     result = run("backup", *[str(path) if one == "PATH" else one for one in arguments])
     assert (result.exit_code, result.stdout) == (1, "")
@@ -103,7 +103,7 @@ def test_help_names_all_ways() -> None:
 
 
 def test_the_floor_distinguishes_backups(tmp_path: Path) -> None:
-    """Above the gap, below a number that JSON can't carry, and another one for each backup."""
+    """The revision floor lies above the gap, is small enough for a JSON number, and differs for each backup."""
     floors = set()
     for number in range(20):
         folder = tmp_path / str(number)

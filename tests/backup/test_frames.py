@@ -49,7 +49,7 @@ GOLDEN = bytes.fromhex(
 
 
 def checked(stream: bytes) -> list[Pair]:
-    """All records; the piece must be whole."""
+    """Verify that the segment is complete and return its records."""
     check = PieceCheck()
     reader = FrameReader()
     pairs = [pair for frame in reader.feed(stream) for pair in check.accept(frame)]
@@ -119,7 +119,7 @@ def test_blocks_that_are_sound_and_do_not_belong_here(head: object, blocks: list
 
 
 def test_a_record_that_was_damaged_before_it_was_sent() -> None:
-    """Frame and block have been made around the damage, so only the record's own checksum tells."""
+    """The frame and block checksums were computed over the corrupt data, so only the record checksum detects it."""
     block = blocks_of(DATA)[0]
     place = block.index(b"1")  # the value of the first record
     corrupt = block[:place] + b"2" + block[place + 1 : -4]

@@ -136,7 +136,7 @@ def test_a_backup_that_loses_its_snapshot_reads_the_keyspace_again(bank, after_f
 
 
 def test_the_busiest_shard_is_read_first(bank, after_first_piece, monkeypatch):
-    """By all its changes at first, and after a lost snapshot by those since then."""
+    """Shards are ranked by all their changes at first, and after a lost snapshot by the changes since then."""
     starts, copy = [], fetch.Fetcher._copy
 
     async def recorded(fetcher, request, *rest):

@@ -38,8 +38,10 @@ def keys_of(source: ShardBackup) -> list[bytes]:
 
 
 async def opened(cluster: LocalCluster, name: str) -> ShardBackup:
-    """As kvctl, that asks elsewhere and again: a follower may hear of an election later than the client, and can't tell
-    until then what is committed."""
+    """Open a shard backup, retrying as kvctl does.
+
+    A follower may learn of an election later than the client, and cannot determine the commit index until then.
+    """
     sources: list[ShardBackup] = []
 
     async def given() -> bool:
@@ -113,7 +115,7 @@ async def test_what_can_not_be_given() -> None:
 
 
 async def test_a_replica_without_a_quorum_gives_nothing() -> None:
-    """It can't know what was acknowledged elsewhere."""
+    """Without a quorum, the replica cannot know which writes have been acknowledged."""
     async with LocalCluster(3) as cluster, cluster.client() as client:
         await client.put(b"a", b"1")
         await cluster.kill("n2")

@@ -48,7 +48,7 @@ def folder(tmp_path: Path) -> Path:
 
 
 def problems(folder: Path) -> list[str]:
-    """Of the folder, and the very same of a tar of it."""
+    """Return the problems that verify finds in the directory, and assert that it finds the same in a tar of it."""
     found = verify(open_backup(folder))[1]
     with tempfile.TemporaryDirectory() as room:
         tar_of(folder, Path(room) / "backup")
@@ -135,7 +135,7 @@ def test_a_manifest_that_was_changed(folder: Path) -> None:
 
 
 def altered(folder: Path, change: Callable[[Manifest], Manifest]) -> list[str]:
-    """What is said of a manifest whose checksum is right and whose contents are not: somebody's tool has made it."""
+    """Return the problems found in a manifest with a valid checksum but wrong contents, as another tool might write."""
     wrong = change(manifest.read(open_backup(folder)))
     sealed = msgspec.structs.replace(wrong, checksum=manifest.checksum_of(wrong))
     (folder / MANIFEST).write_bytes(manifest.encode(sealed))
@@ -175,8 +175,8 @@ def test_no_manifest_is_made_of_less_than_all(tmp_path: Path) -> None:
 
 
 def test_a_manifest_of_this_format_stays_readable(tmp_path: Path) -> None:
-    """Written once, kept for ever: a field that is added must have a default, and must not change the checksum of one
-    that lacks it."""
+    """Manifests must stay readable indefinitely: a new field needs a default, and must not change the checksum of a
+    manifest that lacks it."""
     (tmp_path / MANIFEST).write_bytes(GOLDEN)
     found = manifest.read(open_backup(tmp_path))
     assert (found.cluster, found.begun_ms, found.settings) == (CLUSTER, NOW_MS, {"rebalance": False})

@@ -38,18 +38,18 @@ def wait_members(cluster: ThreadedCluster, members: int) -> None:
 
 
 async def all_know(cluster: LocalCluster, members: int) -> bool:
-    """Every node knows so many members: they enter themselves after they have begun to serve."""
+    """Whether every node lists `members` members. Nodes register only after they have started serving."""
     return all([len(await node.admin.members()) == members for node in cluster.nodes.values()])
 
 
 @dataclass(frozen=True)
 class Kvctl:
-    """kvctl as a user calls it. `endpoints` may name a cluster that is not there."""
+    """Invokes kvctl as a user would. `endpoints` may point to a cluster that does not exist."""
 
     endpoints: str
 
     def __call__(self, *arguments: str, stdin: bytes = b"", exit_code: int | None = 0) -> Result:
-        """Run it; `exit_code` None = any."""
+        """Run kvctl and assert its exit code, unless `exit_code` is None."""
         runner = CliRunner(env={"KVCTL_ENDPOINTS": self.endpoints, "KVCTL_TRACEBACK": "1"})
         result = runner.invoke(kvctl, arguments, input=stdin, prog_name="kvctl")
         if result.exception is not None and not isinstance(result.exception, SystemExit):
@@ -59,11 +59,11 @@ class Kvctl:
         return result
 
     def json(self, *arguments: str, stdin: bytes = b"") -> Any:
-        """The JSON on stdout, which must be all that is there."""
+        """Run kvctl with JSON output and decode stdout, which must contain nothing else."""
         return msgspec.json.decode(self(*arguments, "-o", "json", stdin=stdin).stdout_bytes)
 
     def error(self, *arguments: str, exit_code: int) -> str:
-        """The one line on stderr; nothing is on stdout."""
+        """Run kvctl and return the single line on stderr. Asserts that stdout is empty."""
         result = self(*arguments, exit_code=exit_code)
         assert result.stdout == ""
         lines: list[str] = result.stderr.splitlines()
@@ -79,7 +79,7 @@ def cluster() -> Iterator[ThreadedCluster]:
 
 @pytest.fixture
 def ctl(cluster: ThreadedCluster) -> Iterator[Kvctl]:
-    """kvctl of the shared cluster, whose default keyspace is empty before each test."""
+    """A Kvctl for the shared cluster. The default keyspace is emptied before each test."""
     run = Kvctl(endpoints_of(cluster))
     run("delete-range", "--all", "--yes")
     yield run

@@ -23,7 +23,7 @@ PROGRAM = (sys.executable, "-m", "kvstore.cli")
 
 
 class DevProcess:
-    """`kvstore dev` and its lines, read as they come."""
+    """A `kvstore dev` process whose output is read line by line in a background thread."""
 
     def __init__(self, *arguments: str, temporary: Path, port: int | None, program: Sequence[str] = PROGRAM) -> None:
         self.port = port or free_ports(3)
@@ -33,7 +33,7 @@ class DevProcess:
             stderr=subprocess.STDOUT,
             text=True,
             env=os.environ | {"TMPDIR": str(temporary)},
-            cwd=None if program is PROGRAM else temporary,  # nothing of this folder is imported by another program
+            cwd=None if program is PROGRAM else temporary,  # another program must not import from this checkout
         )
         self.seen: list[str] = []
         self._lines: queue.Queue[str | None] = queue.Queue()
@@ -47,7 +47,7 @@ class DevProcess:
         self._lines.put(None)
 
     def wait_for(self, pattern: str) -> re.Match[str]:
-        """The next line that matches; the lines before it are passed over."""
+        """Wait for the next matching line, skipping the lines before it."""
         deadline = time.monotonic() + WAIT_SECONDS
         while (left := deadline - time.monotonic()) > 0:
             try:
@@ -73,13 +73,13 @@ class DevProcess:
 
 
 def free_ports(count: int) -> int:
-    """The first of `count` free ports in a row."""
+    """Return the first of `count` consecutive free ports."""
     first = PORTS.start + os.getpid() % (len(PORTS) // 2)
     return next(port for port in range(first, PORTS.stop) if all_free(port, count))
 
 
 def all_free(port: int, count: int) -> bool:
-    """Whether nobody listens on `count` ports from `port` on."""
+    """Whether the `count` consecutive ports starting at `port` are free."""
     with ExitStack() as probes:
         try:
             for place in range(count):
@@ -95,7 +95,7 @@ def all_free(port: int, count: int) -> bool:
 def dev(
     *arguments: str, temporary: Path, port: int | None = None, program: Sequence[str] = PROGRAM
 ) -> Iterator[DevProcess]:
-    """`port` None = free ones are found."""
+    """Run `kvstore dev`, on free ports if `port` is None."""
     run = DevProcess(*arguments, temporary=temporary, port=port, program=program)
     try:
         yield run

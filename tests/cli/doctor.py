@@ -1,4 +1,4 @@
-"""Made-up observations of a cluster, and what `kvctl doctor` says about them."""
+"""Synthetic cluster observations, and helpers that run the `kvctl doctor` checks on them."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from tests.api.sample_cluster import SampleCluster, SampleRouter
 
 
 def observe(cluster: SampleCluster, **changed: Any) -> Observed:
-    """As kvctl has it after two beats. `changed`: fields of the beat."""
+    """Return kvctl's view of the cluster after two status updates. `changed` overrides fields of the updates."""
     router, meter = SampleRouter(cluster), RateMeter()
     feed = Feed("http://127.0.0.1:7001", [])
     greeting = {"node": "n1", "cluster": "c0ffee", "version": "0.5.0", "writes": False, "at_ms": 0}

@@ -30,7 +30,7 @@ def serve(*arguments: str, python: tuple[str, ...] = (), **variables: str) -> su
 
 @contextmanager
 def running(*arguments: str) -> Iterator[tuple[subprocess.Popen[str], str]]:
-    """A node that answers, and its URL."""
+    """Start a node, wait until it is ready, and yield the process and its URL."""
     port = free_port()
     process = serve("--listen", f"127.0.0.1:{port}", *arguments)
     try:

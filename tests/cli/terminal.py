@@ -1,4 +1,4 @@
-"""kvctl on a terminal: what it draws there, and keys that are pressed."""
+"""Runs kvctl on a pseudo-terminal, to capture its output and send it key presses."""
 
 from __future__ import annotations
 
@@ -20,15 +20,15 @@ CTRL_C = b"\x03"
 OWN = """import fcntl, os, sys, termios
 fcntl.ioctl(0, termios.TIOCSCTTY, 0)
 os.execv(sys.executable, [sys.executable, *sys.argv[1:]])"""
-"""Only the terminal that a process controls sends it a signal for Ctrl-C."""
+"""Ctrl-C sends SIGINT to a process only from its controlling terminal."""
 KVCTL = "from kvstore.cli.main import kvctl; kvctl(prog_name='kvctl')"
 
 
 class Terminal:
-    """Ends the program with the context, if it runs still."""
+    """A context manager that kills kvctl on exit if it is still running."""
 
     def __init__(self, endpoints: str, *arguments: str) -> None:
-        self.text = ""  # all that has come, with its escape sequences
+        self.text = ""  # all output so far, including escape sequences
         self._ours, self._its = pty.openpty()
         termios.tcsetwinsize(self._its, (ROWS, COLUMNS))
         self._modes = termios.tcgetattr(self._its)
@@ -53,21 +53,21 @@ class Terminal:
 
     @property
     def is_as_before(self) -> bool:
-        """Echo, line by line, and so on."""
+        """Whether the terminal modes (echo, canonical input and so on) have their original values."""
         return termios.tcgetattr(self._its) == self._modes
 
     def press(self, keys: bytes) -> None:
         os.write(self._ours, keys)
 
     def until(self, seen: Callable[[str], bool]) -> None:
-        """Read until it is so."""
+        """Read output until `seen` returns true for it."""
         deadline = time.monotonic() + PATIENCE_SECONDS
         while not seen(self.text):
             assert time.monotonic() < deadline, self.text
             self._read(0.1)
 
     def end(self) -> int:
-        """Its exit code."""
+        """Wait for kvctl to exit and return its exit code."""
         self.until(lambda _: self._process.poll() is not None)
         while self._read(0.0):
             pass

@@ -41,7 +41,7 @@ def test_every_workload_runs_and_reports(ctl: Kvctl, workload: str) -> None:
 
 
 def test_the_store_counted_at_least_as_many_writes(ctl: Kvctl) -> None:
-    """Each measured put raised the revision; those of the warm-up and the last ones did so, too."""
+    """Every measured put advances the revision, as do the unmeasured ones during warm-up and at the end."""
     before = ctl.json("put", "probe", "x")["revision"]
     reported = ctl.json("bench", "--workload", "put", *SHORT, "--keep")
     after = ctl.json("put", "probe", "x")["revision"]
@@ -65,7 +65,7 @@ def test_the_table_for_people(ctl: Kvctl) -> None:
 
 
 class Refusing:
-    """Every third call is refused."""
+    """A fake client that rejects every third call with Overloaded."""
 
     def __init__(self) -> None:
         self.calls = 0

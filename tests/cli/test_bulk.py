@@ -105,7 +105,7 @@ def test_a_failed_export_leaves_no_file(tmp_path: Path) -> None:
 
 
 class FailingClient:
-    """Takes frames; the one with the key `trap` fails at its end, others overtake it."""
+    """A fake client for which the put of the key `trap` times out and all other puts succeed."""
 
     def __init__(self, trap: bytes) -> None:
         self._trap = trap
@@ -121,7 +121,7 @@ class FailingClient:
 
 
 async def test_a_frame_that_fails_stops_the_import_at_its_first_line() -> None:
-    """Everything before the named line is in; the outcome of the frame itself is unknown, and so is the exit code's."""
+    """All lines before the reported one are imported. The frame's outcome is unknown, so the exit code is 5."""
     content = b"".join(encode_line(b"k%05d" % number, b"") for number in range(20_000))
     client = FailingClient(b"k05500")
     reader = Reader(io.BytesIO(content), "f", 1, False)
@@ -135,7 +135,7 @@ async def test_a_frame_that_fails_stops_the_import_at_its_first_line() -> None:
 
 
 class BusyClient:
-    """Takes half of what it is given, a single one whole, and refuses the others with these errors in turn."""
+    """A fake client that accepts half of each batch, rounded up, and rejects the rest, cycling through `errors`."""
 
     def __init__(self, *errors: KVError) -> None:
         self._errors = errors
@@ -149,7 +149,7 @@ class BusyClient:
 
 
 async def test_a_store_that_is_behind_is_waited_for(monkeypatch: pytest.MonkeyPatch) -> None:
-    """A slow disk may take longer for what was taken in than one operation waits. Only what was refused goes again."""
+    """A slow disk may need longer than one operation's timeout to clear its backlog. Only rejected puts are resent."""
     pairs = [(b"%d" % number, b"") for number in range(1_000)]
     client = BusyClient(Overloaded("busy"))
     await put_all(client, pairs)  # type: ignore[arg-type]  # what it needs of a client
@@ -164,7 +164,7 @@ async def test_a_store_that_is_behind_is_waited_for(monkeypatch: pytest.MonkeyPa
 
 
 class QuietPipe(io.BytesIO):
-    """After all lines it ends only when `goes_on` is set."""
+    """A pipe that blocks after its last line and reports EOF only once `goes_on` is set."""
 
     def __init__(self, content: bytes) -> None:
         super().__init__(content)

@@ -41,7 +41,7 @@ def test_members(ctl: Kvctl) -> None:
 
 
 def test_the_table_of_members() -> None:
-    """What is not known is a dash; a member that gossip has not heard of has nothing but its record."""
+    """Unknown values are shown as a dash. A member unknown to gossip shows only the fields of its stored record."""
     known = {
         "name": "n1", "node_id": "abcd" * 8, "address": "h:1", "state": "suspect", "incarnation": 2_000_001,
         "labels": {"zone": "a", "host": "x"}, "version": "0.1.0",
@@ -101,7 +101,7 @@ def test_what_is_not_there(ctl: Kvctl) -> None:
 
 @pytest.mark.medium
 def test_nodes_come_and_go_and_three_replicas_are_kept() -> None:
-    """A node that is removed loses its replicas to others; one taken off by hand is put back."""
+    """A removed node's replicas move to other nodes, and a manually removed replica is restored."""
     with three_nodes() as cluster:
         cluster.add("n4")
         wait_members(cluster, 4)
@@ -112,7 +112,7 @@ def test_nodes_come_and_go_and_three_replicas_are_kept() -> None:
             return sorted(replica["node"] for replica in ctl.json("shards")[1]["replicas"])
 
         def follower() -> str:
-            """A founder that leads nothing."""
+            """Return one of the initial nodes that leads no shard."""
             leaders = {cluster.leader(1), cluster.leader(2)}
             return next(name for name in ("n1", "n2", "n3") if name not in leaders)
 
@@ -127,7 +127,7 @@ def test_nodes_come_and_go_and_three_replicas_are_kept() -> None:
         assert ctl("get", "a").stdout == "1\n"
         assert ctl("replicas", "remove", "2", "n4").stdout == "shard 2 has no replica on n4 any more\n"
         assert settled(without=gone) == left
-        assert ctl("replicas", "add", "2", "n4").stdout == "shard 2 has a replica on n4\n"  # it has: nothing to do
+        assert ctl("replicas", "add", "2", "n4").stdout == "shard 2 has a replica on n4\n"  # already there: a no-op
         assert {row["state"] for row in ctl.json("operators")} >= {"done"}
         assert ctl("operators").stdout.splitlines()[0].split() == [
             "ID",
@@ -142,7 +142,7 @@ def test_nodes_come_and_go_and_three_replicas_are_kept() -> None:
 
 
 async def has_three(running: LocalCluster, without: str) -> bool:
-    """Shard 2 has three voters, none on `without`, as its leader has it; and no operator is at work."""
+    """Whether shard 2's leader reports three voters, none on `without`, and no operator is running."""
     leading = [node for name, node in running.nodes.items() if name != without and node.host.leads(2)]
     if not leading:
         return False
@@ -172,7 +172,7 @@ def test_a_change_is_one_request(arguments: tuple[str, ...], request_made: tuple
     [
         ([{"name": "n 2", "node_id": "ab" * 16}, {"name": "n1", "node_id": "cd" * 16}], f"?node_id={'ab' * 16}"),
         ([{"name": "n 2", "node_id": "ab" * 16, "state": "left"}], ""),
-        ([{"name": "n 2", "node_id": "ab" * 16}, {"name": "n 2", "node_id": "cd" * 16}], ""),  # which is not known
+        ([{"name": "n 2", "node_id": "ab" * 16}, {"name": "n 2", "node_id": "cd" * 16}], ""),  # ambiguous name
     ],
 )
 def test_the_node_that_has_the_name_now_is_removed(members: list[dict[str, str]], query: str) -> None:
@@ -184,7 +184,7 @@ def test_the_node_that_has_the_name_now_is_removed(members: list[dict[str, str]]
 
 @contextmanager
 def silent_server() -> Iterator[str]:
-    """Accepts one connection, reads, and never answers."""
+    """A server that accepts one connection and never responds."""
     with socket.create_server(("127.0.0.1", 0)) as listener:
         accepted: list[socket.socket] = []
         thread = threading.Thread(target=lambda: accepted.append(listener.accept()[0]))
@@ -211,7 +211,7 @@ def test_a_dead_endpoint_is_passed_over(ctl: Kvctl) -> None:
 
 
 def test_something_else_answers_there() -> None:
-    """An HTTP server that is no kvstore: said, not crashed over."""
+    """kvctl reports an error instead of crashing when the endpoint is some other HTTP server."""
 
     class Other(threading.Thread):
         def __init__(self) -> None:
@@ -245,7 +245,7 @@ def test_split_at_a_key_and_in_the_middle() -> None:
         reported = ctl("shards", "split", str(child)).stdout
         found = re.fullmatch(rf"shard {child} ends at split-6 now; shard ([0-9]+) begins there\n", reported)
         assert found, reported
-        last = int(found[1])  # an id may have been given for an attempt that a change of leaders cut short
+        last = int(found[1])  # an attempt interrupted by a leader change may have used up an id
         bounds = {row["id"]: (row["start"], row["end"]) for row in ctl.json("shards") if row["keyspace"] == "default"}
         assert bounds == {2: ("", "split-4"), child: ("split-4", "split-6"), last: ("split-6", "")}
         assert len(ctl.json("scan", "--prefix", "split-")["items"]) == 8
@@ -255,7 +255,7 @@ def test_split_at_a_key_and_in_the_middle() -> None:
 
 @pytest.mark.medium
 def test_a_key_that_is_no_text_means_the_same_to_every_command() -> None:
-    """As it is typed, and as `kvctl shards` shows it: a bound that is pasted is that bound."""
+    """Commands accept a binary key in the notation that `kvctl shards` prints, so a shard bound can be pasted."""
     key = "@base64:AP8="
     with three_nodes() as cluster:
         ctl = Kvctl(endpoints_of(cluster))

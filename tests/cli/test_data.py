@@ -207,7 +207,7 @@ class Failing:
 
 
 def test_an_unknown_outcome_is_exit_code_5(monkeypatch: pytest.MonkeyPatch) -> None:
-    """A write whose answer was lost may have happened; a read that was not answered can't have done anything."""
+    """A write whose response was lost may have been applied. A definite failure exits with code 1 instead."""
     ctl = Kvctl("http://127.0.0.1:1")
     monkeypatch.setattr(Target, "client", lambda _: Failing(Timeout("no answer in 10 s")))
     line = ctl.error("put", "a", "1", exit_code=5)

@@ -63,7 +63,7 @@ def test_nodes_die_with_a_parent_that_is_killed(tmp_path: Path) -> None:
 
 
 def test_it_ends_when_every_node_has_ended(tmp_path: Path) -> None:
-    """Here the one node refuses to start: its directory is a file."""
+    """The only node refuses to start because its data directory is a file."""
     (tmp_path / "data").mkdir()
     (tmp_path / "data" / "n1").write_text("in the way")
     with dev("--nodes", "1", "--data", str(tmp_path / "data"), temporary=tmp_path) as run:

@@ -1,7 +1,7 @@
-"""What kvctl top, doctor and explain say of a cluster: on paper for each thing that may be wrong, and of a real one.
+"""Tests what kvctl top, doctor and explain report, for each simulated problem and for a real cluster.
 
-Method: events as GET /v1/events sends them, built by kvstore/api/dashboard/snapshot, changed in
-one place each; then kvctl against a real cluster.
+Simulated problems are events in the format of GET /v1/events, built by kvstore/api/dashboard/snapshot and each modified
+in one place.
 """
 
 from __future__ import annotations
@@ -76,7 +76,7 @@ def test_clocks(clock_ms: int, expected: list[tuple[str, str]]) -> None:
 
 
 def test_the_clock_of_the_node_that_is_asked_may_be_the_wrong_one() -> None:
-    """All the others seem to be off then, by the same."""
+    """All other nodes then appear to be off by the same amount."""
     cluster = SampleCluster(nodes=5)
     cluster.clocks.update(dict.fromkeys(("n2", "n3", "n4", "n5"), -3_000))
     (finding,) = diagnose(evidence(cluster))
@@ -133,7 +133,7 @@ def test_replicas_that_are_broken_behind_or_missing() -> None:
     missing = evidence()
     missing.settings["replication_factor"] = 5
     assert checks(missing) == [("under_replicated", WARNING)]
-    missing.settings.clear()  # the placement driver does not answer: what the shards have is all that is known
+    missing.settings.clear()  # the placement driver is unreachable: only the shards' current replicas are known
     assert checks(missing) == []
     missing.settings.update(SETTINGS, replication_factor=5)
     missing.settings["replication_factor/default"] = 3
@@ -190,7 +190,7 @@ def test_top_reports_the_worst_first() -> None:
 
 @pytest.mark.parametrize("rows", [24, 40])
 def test_top_names_all_that_wants_a_look_though_every_shard_serves(rows: int) -> None:
-    """As the page at / does, and from the same levels on."""
+    """top shows the same warnings as the dashboard at /, with the same thresholds."""
     cluster = SampleCluster(nodes=3, shards=12)
     cluster.clocks["n2"] = 6_000
     observed = observe(cluster, driver=None, driver_error="no leader of shard 1 is known")
@@ -238,7 +238,7 @@ def test_the_past_goes_on_with_each_beat_and_from_another_node() -> None:
     observed, series = observe(SampleCluster()), []
     beat, feed = {**observed.beat, **point}, Feed("http://n2", series)
     send(feed, "hello", {**observed.hello, "series": [{"at_ms": at, **point} for at in range(299)]})
-    for at_ms in (298, 299, 300):  # the first is in hello's series already
+    for at_ms in (298, 299, 300):  # the first is already in the series of the hello event
         send(feed, "beat", {**beat, "at_ms": at_ms})
     assert [one["at_ms"] for one in feed.observed.series] == list(range(1, 301))
     send(Feed("http://n3", series), "hello", {**observed.hello, "series": []})
@@ -309,7 +309,7 @@ def test_a_real_cluster_is_well_and_explained(unused: Kvctl) -> None:
 
 @pytest.mark.medium
 def test_a_real_cluster_in_top(ctl: Kvctl) -> None:
-    """How full this machine's disk is, and how busy, is not for a test to say."""
+    """Warnings are allowed, because the test does not control this machine's disk usage or load."""
     lines = ctl("top", "--once").stdout.splitlines()
     assert lines[0].startswith(("● 3 nodes alive", "● all shards are available, with warnings"))
     assert sum(line.startswith("■ n") for line in lines) == 3

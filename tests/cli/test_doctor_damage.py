@@ -1,4 +1,4 @@
-"""What kvctl doctor says about damaged disks and the scrub."""
+"""Tests what kvctl doctor reports about damaged disks and the scrub."""
 
 from dataclasses import replace
 
@@ -18,7 +18,7 @@ from tests.cli.sample_documents import replica, status
 
 
 def seen(*, nodes=3, down=(), at_ms=1_000, **disks):
-    """As `kvctl top` has it, without the nodes' statuses."""
+    """Return the evidence available to `kvctl top`, which lacks the nodes' statuses."""
     cluster = SampleCluster(nodes=nodes, shards=2)
     cluster.disks = disks
     for name in down:

@@ -24,7 +24,7 @@ from tests.cli.doctor import OF_THE_PAST
 pytestmark = pytest.mark.slow
 PATIENCE_SECONDS = 30.0
 
-free: dict[str, float] = {}  # node -> part of its disk that is free
+free: dict[str, float] = {}  # node -> fraction of its disk that is free
 
 
 def space(path: Path) -> tuple[int, int]:
@@ -41,7 +41,7 @@ def own() -> Iterator[ThreadedCluster]:
 
 
 def found(ctl: Kvctl) -> dict[str, str]:
-    """What is wrong, by check."""
+    """Return doctor's findings by check, omitting remarks and findings about past events."""
     said = msgspec.json.decode(ctl("doctor", "-o", "json", exit_code=None).stdout_bytes)
     assert all(one["why"] and one["next"] for one in said)
     return {one["check"]: one["what"] for one in said if one["level"] != "remark" and one["check"] not in OF_THE_PAST}
@@ -76,7 +76,7 @@ def test_disk_clock_broken_replica_and_a_mix_of_versions(own: ThreadedCluster, m
         await cluster.stop("n3")
         await cluster.start("n3")
         free["n2"] = 0.1
-        environment = cluster.nodes["n1"].host.environment  # the node that is asked
+        environment = cluster.nodes["n1"].host.environment  # the node that kvctl queries
         clocks.append(environment.clock)
         environment.clock = Ahead()
         broken = cluster.nodes["n3"].host
@@ -101,7 +101,7 @@ def test_disk_clock_broken_replica_and_a_mix_of_versions(own: ThreadedCluster, m
 
 
 def test_how_far_followers_are_is_known(own: ThreadedCluster, monkeypatch: pytest.MonkeyPatch) -> None:
-    """With a bound below nought whoever is up is behind."""
+    """With a negative threshold, every running follower counts as lagging."""
     monkeypatch.setattr("kvstore.cli.diagnosis.doctor_replicas.LAG_ENTRIES", -1)
     assert found(Kvctl(endpoints_of(own)))["lagging"].startswith(("n1 lags by ", "n2 lags by ", "n3 lags by "))
 

@@ -1,4 +1,4 @@
-"""What kvctl top and doctor say about heavy keyspaces."""
+"""Tests what kvctl top and doctor report about heavy keyspaces."""
 
 import pytest
 

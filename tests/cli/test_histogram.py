@@ -27,7 +27,7 @@ def test_buckets_are_never_wider_than_the_promised_error() -> None:
 
 @given(st.lists(VALUES, min_size=1, max_size=200), st.sampled_from([0, 1, 50, 90, 99, 99.9, 100]))
 def test_percentiles_against_a_sorted_list(values: list[int], percent: float) -> None:
-    """Nearest rank: the least value with at least `percent` of all values at or below it."""
+    """Compares with the nearest rank: the smallest value with at least `percent` of all values at or below it."""
     histogram = Histogram()
     histogram.record_all(values)
     ordered = sorted(values)

@@ -85,7 +85,7 @@ def test_a_traceback_stays_with_its_line(sink: Sink) -> None:
 
 
 def test_what_is_no_usual_json_is_not_lost(sink: Sink) -> None:
-    """Numbers of 128 bits, and file names that are no UTF-8."""
+    """Covers 128-bit integers and file names that are not valid UTF-8."""
     log.warning("can't read %s", b"/x\xff".decode("utf-8", "surrogateescape"), extra={"node_id": 1 << 100})
     (line,) = sink.lines()
     if isinstance(sink.handler.formatter, logs.JsonFormatter):

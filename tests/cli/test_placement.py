@@ -45,7 +45,7 @@ def test_settings_that_are_not_possible(ctl: Kvctl) -> None:
 def test_a_node_is_drained_and_takes_part_again() -> None:
     with three_nodes() as cluster:
         ctl = Kvctl(endpoints_of(cluster))
-        driver = cluster.leader(1)  # it would have to hear all nodes again
+        driver = cluster.leader(1)  # not drained: a new driver would first wait for all nodes' reports
         name = next(one for one in ("n1", "n2", "n3") if one != driver)
         assert ctl("node", "drain", name).stdout.startswith(f"{name} is being drained; ")
         assert ctl("node", "undrain", name).stdout == f"{name} accepts replicas again\n"
@@ -53,7 +53,7 @@ def test_a_node_is_drained_and_takes_part_again() -> None:
         wait_members(cluster, 4)
         done = ctl("node", "drain", name, "--wait")
         assert done.stdout == f"{name} is empty\n"
-        assert done.stderr  # how far it was
+        assert done.stderr  # progress messages
         assert all(name not in str(row["replicas"]) for row in ctl.json("shards"))
         assert ctl.json("node", "drain", name, "--wait")["done"] is True
         shown = ctl("operators").stdout
@@ -116,7 +116,7 @@ def test_what_blocks_a_drain_is_reported() -> None:
 
 
 def test_shards_are_scattered() -> None:
-    """It lists the moves that began. A second request lists the same, or that there is nothing left."""
+    """kvctl lists the moves that began. A second request lists the same moves, or reports that none are left."""
     with three_nodes() as cluster:
         ctl = Kvctl(endpoints_of(cluster))
         ctl("settings", "set", "rebalance=false")

@@ -1,9 +1,10 @@
 """The README's quick start and the tutorial work as written.
 
 Their code blocks run in order against `kvstore dev`. A `text` block is the expected output of the block before it, in
-which … stands for anything.
+which … matches anything.
 
-On ports 7001 to 7003 where they are free; otherwise (a developer's `make run`, say) the same text with other ports.
+The cluster uses ports 7001 to 7003 if they are free. Otherwise (during a developer's `make run`, for example) other
+ports are substituted in the text.
 """
 
 from __future__ import annotations
@@ -28,7 +29,7 @@ def test_the_tour_works_as_it_stands(tmp_path: Path) -> None:
     temporary.mkdir()
     with dev(port=PORT if all_free(PORT, 3) else None, temporary=temporary) as cluster:
         cluster.wait_for("The cluster is up")
-        # Where there is no .venv `surroundings` stands in for it.
+        # Without a .venv, skip the activation step: `surroundings` sets up an equivalent PATH.
         take([step for step in steps if "activate" not in step.code or (ROOT / ".venv").exists()], cluster, environment)
 
 

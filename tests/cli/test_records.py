@@ -24,7 +24,7 @@ def test_text_stays_readable(key: str, value: str) -> None:
     try:
         line = encode_line(key.encode(), value.encode())
     except UnicodeEncodeError:
-        return  # a lone surrogate is no UTF-8: there are no such bytes
+        return  # a lone surrogate cannot be encoded as UTF-8
     assert msgspec.json.decode(line) == {"key": key, "value": value}
 
 
@@ -54,7 +54,7 @@ def test_each_field_chooses_its_own_form() -> None:
 def test_bad_lines_say_what_is_wrong(line: bytes, says: str) -> None:
     with pytest.raises(BadLine) as caught:
         decode_line(line)
-    assert says.lower() in str(caught.value).lower()  # some of the words are msgspec's, and change
+    assert says.lower() in str(caught.value).lower()  # part of the wording comes from msgspec and may change
 
 
 @given(st.binary(max_size=200))

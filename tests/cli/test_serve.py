@@ -23,7 +23,7 @@ from tests.cli.serve_process import ENVIRONMENT, WAIT_SECONDS, running, serve
 
 
 def refusal(process: subprocess.Popen[str]) -> str:
-    """The one line of a process that refused to start."""
+    """Return the single error line of a process that refused to start."""
     out, err = process.communicate(timeout=WAIT_SECONDS)
     assert process.returncode == 2, err
     assert out == ""

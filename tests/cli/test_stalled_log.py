@@ -71,7 +71,7 @@ def test_lines_that_cannot_be_written_are_reported_later():
 
 
 class FullPipe:
-    """A FIFO that is full, and that nobody reads until `read`."""
+    """A full FIFO that is not drained until `read` is called."""
 
     def __init__(self, path):
         os.mkfifo(path)

@@ -16,7 +16,7 @@ DRAWS = 100_000
 
 
 def assert_of_distribution(counts: Counter[int], expected: dict[int, float]) -> None:
-    """Pearson's statistic has mean `freedom` and variance 2 * freedom; four deviations are allowed."""
+    """Pearson's statistic has mean `freedom` and variance 2 * freedom. Allow four standard deviations."""
     freedom = len(expected) - 1
     statistic = sum((counts[rank] - want) ** 2 / want for rank, want in expected.items())
     assert statistic < freedom + 4 * math.sqrt(2 * freedom)

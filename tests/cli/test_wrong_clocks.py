@@ -1,4 +1,4 @@
-"""What doctor says after all clocks were wrong, and that its remedy works on real nodes."""
+"""Tests what doctor reports after all clocks were wrong, and that its remedy works on real nodes."""
 
 import re
 import time

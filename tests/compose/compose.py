@@ -1,6 +1,6 @@
-"""Docker Compose as a test drives it: the project's own docker-compose.yml under a name and an address of its own.
+"""Runs the project's docker-compose.yml under a test-specific project name and address.
 
-Invariant: nothing of it touches another project, port or secret on the machine.
+Invariant: no other Compose project, port or secret on the machine is affected.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ BUILD_SECONDS_MAX = 400
 
 
 def engine_missing() -> str:
-    """Why no container is to be run, or none can be; "" = they can."""
+    """Return the reason why containers should not or cannot be run, or "" if they can."""
     if os.environ.get("KVSTORE_COMPOSE_TEST") != "1":
         return "containers are run by `make compose-test`"
     if shutil.which("docker") is None:
@@ -53,7 +53,7 @@ def run(
     environment: dict[str, str] | None = None,
     given: str | None = None,
 ) -> str:
-    """Its stdout. An error carries what it said."""
+    """Run a command and return its stdout. On failure, the assertion message includes its output."""
     ended = subprocess.run(
         command,
         input=given,
@@ -69,14 +69,14 @@ def run(
 
 
 def own_address(network: int) -> str:
-    """Of this process; any of 127.0.0.0/8 is there on Linux."""
+    """Return a loopback address derived from the process id. Linux routes all of 127.0.0.0/8 to loopback."""
     pid = os.getpid()
     return f"127.{network}.{pid // 250 % 250}.{pid % 250 + 1}"
 
 
 @dataclass
 class Compose:
-    """One project, of the compose file in `folder`. `address`: where its ports are published."""
+    """A Compose project for the compose file in `folder`, with its ports published on `address`."""
 
     project: str
     address: str
@@ -93,7 +93,10 @@ class Compose:
         return f"http://{self.address}:{7000 + int(node[1:])}"
 
     def container(self, node: str) -> str:
-        """Its id, also when it is stopped. Compose 1.29 and v2 name containers differently; the labels are the same."""
+        """Return the node's container id, even if it is stopped.
+
+        Looks it up by label, because Compose 1.29 and v2 name containers differently.
+        """
         labels = f"com.docker.compose.project={self.project}", f"com.docker.compose.service={node}"
         filters = [part for label in labels for part in ("--filter", f"label={label}")]
         (found,) = run("docker", "ps", "-aq", "--no-trunc", *filters).split()
@@ -103,7 +106,7 @@ class Compose:
         return run("docker", "inspect", "-f", template, self.container(node)).strip()
 
     def wait_healthy(self, nodes: Sequence[str], *, seconds: float = 120) -> None:
-        """Until the containers' own health checks say so."""
+        """Wait until the containers' health checks pass."""
         give_up = time.monotonic() + seconds
         containers = {node: self.container(node) for node in nodes}
         while True:
@@ -114,7 +117,7 @@ class Compose:
             time.sleep(0.2)
 
     def wait_ready(self, node: str, *, seconds: float = 60) -> None:
-        """Until GET /readyz says so: sooner than the container's health check, which asks now and then."""
+        """Wait until GET /readyz succeeds. This is faster than waiting for the container's periodic health check."""
         give_up = time.monotonic() + seconds
         while True:
             try:
@@ -125,19 +128,19 @@ class Compose:
             time.sleep(0.1)
 
     def do(self, action: str, *nodes: str) -> None:
-        """kill, pause, unpause, start, stop: of the containers themselves, which spares Compose's own start."""
+        """Run `docker kill`, `pause`, `unpause`, `start` or `stop` directly, which avoids Compose's startup time."""
         run("docker", action, *map(self.container, nodes))
 
     def exec(self, node: str, *command: str) -> str:
         return run("docker", "exec", self.container(node), *command)
 
     def get(self, node: str, path: str, *, seconds: float = 10) -> Any:
-        """By REST, decoded. Raises HTTPError."""
+        """GET a path from the node and return the decoded JSON. Raises HTTPError."""
         with urllib.request.urlopen(f"{self.url(node)}{path}", timeout=seconds) as answer:
             return json.load(answer)
 
     def leader(self, node: str, shard: int = 2, *, seconds: float = 30) -> str:
-        """Who leads the shard, as a certain node knows; waits for an election."""
+        """Return the shard's leader according to `node`, waiting for an election if necessary."""
         give_up = time.monotonic() + seconds
         while True:
             for one in self.get(node, "/v1/routes")["shards"]:
@@ -170,7 +173,7 @@ class Compose:
 
     @contextmanager
     def packets_dropped(self, node: str, others: Sequence[str]) -> Iterator[None]:
-        """Between the node and the others, while clients still reach it. Needs root, nsenter and iptables."""
+        """Drop packets between `node` and `others`, but not those of clients. Needs root, nsenter and iptables."""
         process = self.inspect(node, "{{.State.Pid}}")
         enter = ("nsenter", "-t", process, "-n", "iptables", "-w")
         addresses = self.addresses(others).values()
@@ -184,7 +187,7 @@ class Compose:
 
     @contextmanager
     def unplugged(self, node: str) -> Iterator[None]:
-        """Off the network altogether: its name does not even resolve any more. It may come back with another IP."""
+        """Disconnect the node from the network, so that its name no longer resolves. It may return with another IP."""
         container = self.container(node)
         run("docker", "network", "disconnect", self.network, container)
         try:

@@ -1,10 +1,10 @@
-"""docker-compose.yml, run for real: the image is built, three nodes start, are attacked, and have lost nothing.
+"""Builds the image, starts three nodes from docker-compose.yml, injects faults and checks that no write is lost.
 
-Method: programs write by REST all the time and remember what was acknowledged (writers). Containers are killed, paused,
-stopped and cut off; where a majority is left, writes must go on; in the end every node must give back exactly what was
-acknowledged. Prometheus and Grafana are not started (tests/deploy looks after their files).
+Writers send REST requests continuously and record the acknowledged writes (see writers.py). Containers are killed,
+paused, stopped and partitioned. Writes must continue while a majority is up, and at the end every node must return
+exactly the acknowledged writes. Prometheus and Grafana are not started (tests/deploy covers their files).
 
-`make compose-test` runs it. The built image, kvstore:compose-test, is left as a cache; everything else is taken away.
+Run with `make compose-test`. The image, kvstore:compose-test, is kept as a cache; everything else is removed.
 """
 
 from __future__ import annotations
@@ -25,7 +25,8 @@ from tests.compose.writers import Ledger, Writers
 
 FOUNDERS = ("n1", "n2", "n3")
 GAP_SECONDS_MAX = 12.0
-"""Without an acknowledgement while a majority is up: an election, and attempts of ATTEMPT_SECONDS at a dead node."""
+"""Longest allowed gap between acknowledgements while a majority is up: an election, plus attempts on a dead node that
+take ATTEMPT_SECONDS each."""
 
 if missing := engine_missing():
     pytest.skip(missing, allow_module_level=True)
@@ -68,7 +69,7 @@ def other_than(node: str) -> str:
 
 
 def everything(compose: Compose, node: str) -> dict[str, str]:
-    """By linearizable reads, page by page, asked of this node."""
+    """Read all keys through this node with a paginated linearizable scan."""
     found: dict[str, str] = {}
     cursor = ""
     while True:
@@ -89,7 +90,7 @@ async def attack(compose: Compose, *command: str) -> None:
 
 
 def test_the_container_is_as_small_and_powerless_as_it_should_be(compose: Compose) -> None:
-    """Not root, no compiler, a file system that can't be written to, and the secret nowhere in its environment."""
+    """The container has a non-root user, no compiler, a read-only file system and no secret in its environment."""
     assert compose.exec("n1", "id", "-u").strip() == "10001"
     found = compose.exec("n1", "sh", "-c", "command -v gcc cc make || echo none; touch /opt/x 2>&1 || true")
     assert found.splitlines()[0] == "none"
@@ -117,7 +118,7 @@ async def test_the_leader_is_killed(compose: Compose, writers: Writers) -> None:
 
 
 async def test_the_leader_is_paused(compose: Compose, writers: Writers) -> None:
-    """Its connections stay open and nothing answers: the election time-out decides."""
+    """The paused leader's connections stay open, so followers detect the failure only by the election timeout."""
     leader = compose.leader("n1")
     async with writers:
         await attack(compose, "pause", leader)
@@ -132,7 +133,7 @@ async def test_the_leader_is_paused(compose: Compose, writers: Writers) -> None:
 
 @pytest.mark.skipif(not can_drop_packets(), reason="packets can be dropped by root only, with nsenter and iptables")
 async def test_the_leader_is_cut_off_and_clients_still_reach_it(compose: Compose, writers: Writers) -> None:
-    """It must not answer a linearizable read any more: others may have written meanwhile."""
+    """The old leader must reject linearizable reads, because a new leader may have committed writes."""
     leader = compose.leader("n1")
     async with writers:
         with compose.packets_dropped(leader, [one for one in FOUNDERS if one != leader]):
@@ -149,7 +150,7 @@ async def test_the_leader_is_cut_off_and_clients_still_reach_it(compose: Compose
 
 
 async def test_the_leader_is_unplugged(compose: Compose, writers: Writers) -> None:
-    """Its name vanishes with it, and stands for another address later."""
+    """The leader's name stops resolving, and may later resolve to a different address."""
     leader = compose.leader("n1")
     async with writers:
         unplugged = compose.unplugged(leader)
@@ -164,7 +165,7 @@ async def test_the_leader_is_unplugged(compose: Compose, writers: Writers) -> No
 
 
 async def test_a_majority_is_killed(compose: Compose, writers: Writers) -> None:
-    """One node alone acknowledges nothing; with a second one it goes on."""
+    """A single node acknowledges no writes. Writes resume when a second node returns."""
     async with writers:
         await attack(compose, "kill", "n2", "n3")
         alone = Writers(Ledger(), [compose.url("n1")])
@@ -179,7 +180,7 @@ async def test_a_majority_is_killed(compose: Compose, writers: Writers) -> None:
 
 
 async def test_each_node_is_restarted_gracefully(compose: Compose, writers: Writers) -> None:
-    """A rolling restart, as the documentation says: stop, start, wait for readiness, next one."""
+    """Follows the documented rolling restart: stop, start and wait for readiness, one node at a time."""
     async with writers:
         for node in FOUNDERS:
             await attack(compose, "stop", node)
@@ -199,7 +200,7 @@ def test_down_and_up_keeps_everything(compose: Compose, ledger: Ledger) -> None:
 
 
 async def test_five_nodes_in_three_zones_lose_a_zone(compose: Compose, writers: Writers) -> None:
-    """n4 and n5 join by the profile. Zone a, n1 and n4, is killed: a majority of all shards is left."""
+    """n4 and n5 join through the `five` profile. Killing zone a (n1 and n4) leaves every shard a majority."""
     compose("--profile", "five", "up", "-d", *FOUNDERS, "n4", "n5")
     compose.wait_healthy([*FOUNDERS, "n4", "n5"])
     zones = {one["name"]: one["labels"]["zone"] for one in compose.members("n5")}

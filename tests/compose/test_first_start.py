@@ -1,8 +1,8 @@
-"""The first start, with and without overlays, as the manual has it, where no image was built before.
+"""Tests the manual's first start, with and without overlays, when no image has been built yet.
 
-Method: the commands are taken out of the page and run in a copy of the project, under an address of its own, with
-each installed Compose. Prometheus and Grafana start as well; where their images are not on the machine, nothing is
-downloaded: the machine's `prometheus` runs in a stand-in, and Grafana's does nothing.
+The commands are extracted from the page and run with each installed Compose in a copy of the project, on a separate
+address. Prometheus and Grafana start too. If their images are missing, stand-ins are used to avoid a download: one runs
+the machine's `prometheus`, and the one for Grafana does nothing.
 """
 
 from __future__ import annotations

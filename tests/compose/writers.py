@@ -1,7 +1,7 @@
-"""Programs that write to a cluster by REST while it is attacked, and remember what was acknowledged.
+"""REST writers that run during fault injection and record which writes were acknowledged.
 
-Each write has a key of its own and is repeated, at the next node, until it is acknowledged. So whatever became of the
-attempts that failed, in the end exactly these keys with these values must be there.
+Each write uses a unique key and is retried on the next node until it is acknowledged. The cluster must therefore end up
+with exactly these keys and values, whatever the outcome of the failed attempts.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ PAUSE_SECONDS = 0.02
 
 
 class Ledger:
-    """What all writers of all tests have had acknowledged."""
+    """The acknowledged writes of all writers, across all tests."""
 
     def __init__(self) -> None:
         self.acknowledged: dict[str, str] = {}
@@ -67,7 +67,7 @@ class Writers:
         await self._session.close()
 
     async def progress(self, writes: int = 50, *, seconds: float = 30) -> None:
-        """Until so many more are acknowledged."""
+        """Wait until `writes` more writes are acknowledged."""
         wanted = len(self._ledger.acknowledged) + writes
         async with asyncio.timeout(seconds):
             while len(self._ledger.acknowledged) < wanted:

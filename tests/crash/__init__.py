@@ -1,5 +1,5 @@
-"""Real processes and real files under attack: SIGKILL, SIGSTOP, flipped bytes, cut files, full disks, power cuts.
+"""Fault injection on real processes and files: SIGKILL, SIGSTOP, bit flips, truncation, full disks, power loss.
 
-Invariant of all tests here: acknowledged writes are there afterwards, definitely refused ones are not, and no write was
-done twice.
+Invariant of all tests here: acknowledged writes survive, definitely rejected writes are absent, and no write is applied
+twice.
 """

@@ -1,4 +1,4 @@
-"""What the crash tests share."""
+"""Shared fixtures for the crash tests."""
 
 from __future__ import annotations
 

@@ -1,7 +1,7 @@
-"""What is in the files of a node, and damage to those of one that does not run.
+"""Inspects a node's files, and corrupts those of a stopped node.
 
-LMDB copies pages on write, so a value may lie in several places of its file, most of them free pages; and what is not
-in LMDB yet is in the journal beside it: all are damaged.
+LMDB is copy-on-write, so a value may occur several times in its file, mostly in free pages. Data that has not reached
+LMDB yet is in the journal next to it. All copies are corrupted.
 """
 
 from __future__ import annotations
@@ -12,19 +12,21 @@ import lmdb
 
 
 def holds(environment: Path, value: bytes) -> bool:
-    """Whether a committed record of this LMDB environment holds `value`; a node may have it open. In the bytes of its
-    file a record may be found before it is committed."""
+    """Whether a committed record in this LMDB environment contains `value`. A node may have it open.
+
+    Searching the raw file instead could find a record before it is committed.
+    """
     with lmdb.open(str(environment), readonly=True) as env, env.begin() as txn:
         return any(value in record for _, record in txn.cursor())
 
 
 def is_logged(log: Path, value: bytes) -> bool:
-    """Whether a node that may be running has written `value` into its log."""
+    """Whether a node, which may be running, has written `value` to its log."""
     return any(value in path.read_bytes() for path in log.glob("journal-*")) or holds(log, value)
 
 
 def flip(folder: Path, value: bytes) -> int:
-    """Flip one bit inside every place of the folder's files that holds `value`; how many there were (at least one)."""
+    """Flip one bit in every occurrence of `value` in the directory's files. Return the count (at least one)."""
     count = sum(_flip_in(path, value) for path in sorted(folder.iterdir()) if path.name != "lock.mdb")
     assert count, f"{value!r} is nowhere in {folder}"
     return count
@@ -47,7 +49,7 @@ def _flip_in(path: Path, value: bytes) -> int:
 
 
 def truncate(path: Path, fraction: float) -> None:
-    """Cut the file to a part of its length, at a page's edge."""
+    """Truncate the file to `fraction` of its length, at a page boundary."""
     size = path.stat().st_size
     with path.open("r+b") as file:
         file.truncate(max(4_096, int(size * fraction) // 4_096 * 4_096))

@@ -12,7 +12,7 @@ async def make_leader(cluster: LocalCluster, name: str) -> None:
     async def led() -> bool:
         leader = await cluster.leader()
         if leader != name:
-            with contextlib.suppress(KVError):  # the members' records are read every half second only
+            with contextlib.suppress(KVError):  # member records are reloaded only every 0.5 s
                 await cluster.nodes[leader].admin.transfer(2, name)
         return leader == name
 

@@ -1,4 +1,4 @@
-"""The disk of its own that the harness gives to nodes, filled to the last byte, and skipped where it can't be had."""
+"""Wraps the harness's small disk so that a test can fill it completely, or is skipped if it cannot be mounted."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ class SmallDisk(Disk):
         return found.f_bavail * found.f_frsize
 
     def fill_up(self, *, leave_bytes: int) -> Path:
-        """Reserve all space but so much; remove the file that is given to have it back."""
+        """Allocate all free space except `leave_bytes`. Delete the returned file to release it."""
         number = len(list(self.path.glob("ballast-*")))
         ballast = self.path / f"ballast-{number}"
         descriptor = os.open(ballast, os.O_CREAT | os.O_RDWR, 0o600)
@@ -29,7 +29,7 @@ class SmallDisk(Disk):
         except OSError:
             if leave_bytes:
                 raise
-            # The blocks that say where the space is were missing; what is left goes to a file of data.
+            # No room was left for the extent metadata. Fill the remaining space by writing data.
             self._write_until_full(ballast)
         finally:
             os.close(descriptor)
@@ -45,8 +45,10 @@ class SmallDisk(Disk):
 
 @contextlib.contextmanager
 def small_disk(folder: Path, *, size_bytes: int) -> Iterator[SmallDisk]:
-    """A mounted disk. Skips the test, with the reason, where there is none to be had. Only this process and those it
-    starts see it: nothing is left mounted if they are killed."""
+    """Yield a mounted disk, or skip the test with the reason if none can be mounted.
+
+    Only this process and its children see the mount, so nothing stays mounted if they are killed.
+    """
     why = lacking()
     if why is not None:
         pytest.skip(why)

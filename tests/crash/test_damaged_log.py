@@ -1,8 +1,7 @@
-"""A log record of a stopped node is damaged: the node says so, does not vote with what is left, and is healed by the
-leader.
+"""A node with a corrupt log record reports it, does not vote with the remaining log, and is repaired by the leader.
 
-Method: real processes; one byte of a known value is flipped in every place of the files in log/. The state is not
-flushed between the write and the kill (it would be every five seconds at the earliest), so the record is still needed.
+Uses real processes. While the node is stopped, one bit is flipped in every copy of a known value in log/. The state is
+not flushed between the write and the kill (flushes are at least 5 s apart), so the record is still needed.
 """
 
 from __future__ import annotations
@@ -23,7 +22,7 @@ ALL = ("n1", "n2", "n3")
 
 
 async def _write(kv: Client, prefix: bytes, *, count: int = 50) -> dict[bytes, bytes]:
-    """One after the other, so that each is an entry of its own."""
+    """Write keys sequentially, so that each gets its own log entry."""
     written = {prefix + b"-%03d" % n: prefix * 5 + b"%03d" % n for n in range(count)}
     for key, value in written.items():
         await kv.put(key, value)
@@ -48,13 +47,13 @@ def _tells_of_loss(cluster: ProcessCluster, name: str, since: int) -> list[str]:
 
 
 async def _damaged(cluster: ProcessCluster, victim: str) -> dict[bytes, bytes]:
-    """A cluster that has all stopped, with the last part of the victim's log damaged; what was acknowledged."""
+    """Write keys, kill all nodes and corrupt the tail of the victim's log. Return the acknowledged writes."""
     async with cluster.client() as kv:
         written = await _write(kv, b"before")
         await kv.put(b"marked", MARK)
         written |= {b"marked": MARK} | await _write(kv, b"after", count=5)
 
-        # A follower may hear of the last entries, and have them on its disk, a moment after they were acknowledged.
+        # A follower may receive and persist the last entries shortly after they were acknowledged.
         async def has_all() -> bool:
             rows = [await cluster.replica(name) for name in ALL]
             last = next(reversed(written.values()))
@@ -95,7 +94,7 @@ async def test_flipped_byte_in_a_log_is_reported_and_healed(tmp_path: Path) -> N
 
 @pytest.mark.slow
 async def test_damaged_replica_does_not_vote_before_it_is_healed(tmp_path: Path) -> None:
-    """It may have acknowledged what it lost: with its vote a replica could lead that has never seen it."""
+    """The replica may have acknowledged the entries it lost, so its vote could elect a leader that lacks them."""
     async with ProcessCluster(tmp_path) as cluster:
         written = await _damaged(cluster, "n2")
         await cluster.start("n1", "n2")
@@ -104,7 +103,7 @@ async def test_damaged_replica_does_not_vote_before_it_is_healed(tmp_path: Path)
             return None not in (await cluster.get("n1", "/healthz"), await cluster.get("n2", "/healthz"))
 
         await until(both_up)
-        # Two election timeouts at their longest: a sound pair would have a leader by then.
+        # Twice the maximum election timeout: two healthy replicas would elect a leader in this time.
         deadline = time.monotonic() + 4.0
         while time.monotonic() < deadline:
             row = await cluster.replica("n1")
@@ -125,11 +124,11 @@ async def test_damaged_replica_does_not_vote_before_it_is_healed(tmp_path: Path)
 @pytest.mark.slow
 @pytest.mark.parametrize("part", ["log", "state"])
 async def test_node_with_a_cut_file_replaces_itself(tmp_path: Path, part: str) -> None:
-    """No SIGBUS: the file is looked at before it is mapped. What its votes were is lost, so it is another node now."""
+    """The file is checked before it is mapped, which avoids SIGBUS. The node lost its votes, so it gets a new id."""
     async with ProcessCluster(tmp_path) as cluster:
         async with cluster.client() as kv:
             written = await _write(kv, b"before", count=400)
-        await cluster["n2"].stop()  # flushed, so that both files have something to lose
+        await cluster["n2"].stop()  # flushes, so that both files contain data
         truncate(cluster["n2"].data / part / "data.mdb", 0.0)  # more would allow a repair in place
         await cluster.start("n2")
         await cluster.wait_ready()

@@ -1,7 +1,6 @@
-"""Damage that only turns up while a node runs, in places that are not looked at when it starts: old log records that
-a slow follower still needs, and sessions.
+"""Tests corruption that startup checks miss: old log records that a slow follower still needs, and sessions.
 
-Method: production nodes in this process; a byte is flipped while the node is stopped.
+Uses production nodes in this process. A bit is flipped while the node is stopped.
 """
 
 from __future__ import annotations
@@ -27,7 +26,7 @@ async def cluster() -> AsyncIterator[LocalCluster]:
 
 
 async def _flushed(cluster: LocalCluster, *names: str) -> None:
-    """Until everything that is committed now is in these nodes' state files."""
+    """Wait until these nodes have flushed all currently committed entries to their state files."""
     target = cluster.nodes[await cluster.leader()].host.core.replicas[2].raw.commit
 
     async def all_flushed() -> bool:
@@ -41,7 +40,7 @@ async def _flushed(cluster: LocalCluster, *names: str) -> None:
 
 
 async def _lead(cluster: LocalCluster, name: str) -> None:
-    await cluster.nodes[name].admin.placement.set_settings({"rebalance": False})  # which might move it back
+    await cluster.nodes[name].admin.placement.set_settings({"rebalance": False})  # keep the leader in place
     await make_leader(cluster, name)
 
 
@@ -65,14 +64,14 @@ async def _check(kv: Client, written: dict[bytes, bytes]) -> None:
 
 
 async def test_old_log_record_that_a_follower_needs(cluster: LocalCluster) -> None:
-    """It lies below the flushed index, where a start does not look. The leader that reads it stops leading, and is
-    healed by the next one; the slow follower gets the record from there."""
+    """The record is below the flushed index, so startup does not verify it. The leader that reads it steps down and is
+    repaired by the next leader, which also sends the record to the slow follower."""
     async with cluster.client(timeout=15) as kv:
         written = {b"marked": MARK} | {b"key-%03d" % n: b"v" * 50 for n in range(50)}
         await _lead(cluster, "n1")
         await cluster.kill("n3")
         await kv.put(b"marked", MARK)
-        # A start looks at the last flushed record, so that must be another one.
+        # Startup verifies the last flushed record, so the marked record must not be the last.
         await kv.put_many({key: value for key, value in written.items() if key != b"marked"})
         await _flushed(cluster, "n1", "n2")
         await cluster.kill("n1")
@@ -83,7 +82,7 @@ async def test_old_log_record_that_a_follower_needs(cluster: LocalCluster) -> No
         await cluster.wait_ready()
         await _lead(cluster, "n1")
         assert damaged.metrics.damaged_records == 0
-        await cluster.start("n3")  # needs the record, and n1 is to send it
+        await cluster.start("n3")  # needs the record, which n1 must send
 
         async def noticed() -> bool:
             return damaged.metrics.damaged_records > 0
@@ -99,7 +98,7 @@ async def test_old_log_record_that_a_follower_needs(cluster: LocalCluster) -> No
 
 
 async def test_damaged_session_stops_and_heals_one_replica(cluster: LocalCluster) -> None:
-    """Found when the replica is loaded: the node starts nevertheless, and its other shard serves."""
+    """The corruption is detected when the replica is loaded. The node still starts, and its other shard serves."""
     async with cluster.client(timeout=15) as kv:
         written = {b"key-%03d" % n: b"v" * 50 for n in range(50)}
         await kv.put_many(written)

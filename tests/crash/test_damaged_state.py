@@ -1,8 +1,8 @@
-"""A data record is damaged under a running node: only that replica stops, the node and its other shard stay up, others
-serve, and the new leader heals the damaged replica with a snapshot.
+"""A corrupt data record stops only its replica. The node and its other shard stay up, the other replicas serve, and the
+new leader repairs the replica with a snapshot.
 
-Method: real processes; the nodes stop gracefully (which flushes nothing more than a crash would, so the flush is waited
-for), one byte of a known value is flipped in state/data.mdb, and the replica is made to read it.
+Uses real processes. The test waits for a flush, kills the nodes, flips one bit of a known value in state/data.mdb, and
+makes the replica read it.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ FLUSH = ("--flush-interval-ms", "200")
 
 
 async def _written(cluster: ProcessCluster) -> dict[bytes, bytes]:
-    """What was written, and is flushed on every node; all have stopped afterwards."""
+    """Write keys, wait until every node has flushed them, and kill all nodes. Return the writes."""
     written = {b"key-%03d" % n: b"v" * 100 for n in range(300)} | {b"marked": MARK}
     async with cluster.client() as kv:
         await kv.put_many(written)
@@ -64,7 +64,7 @@ async def test_replica_with_a_damaged_record_is_replaced_and_healed(tmp_path: Pa
         since = cluster["n2"].output_bytes
         await _lead(cluster, "n2")
         async with cluster.client() as kv:
-            assert await kv.get(b"marked", timeout=15) == MARK  # from another one
+            assert await kv.get(b"marked", timeout=15) == MARK  # served by another replica
             assert await cluster.leader() != "n2"
             reported = [line for line in cluster["n2"].output(since) if "damage" in line and "group 2" in line]
             assert any("b'dmarked'" in line or "marked" in line for line in reported), reported
@@ -80,7 +80,7 @@ async def test_replica_with_a_damaged_record_is_replaced_and_healed(tmp_path: Pa
                 return row is not None and row["role"] == "follower" and findings[0]["repair"] == "rebuilt"
 
             await until(healed)
-            # It is whole, and may lead again.
+            # The repaired replica can lead again.
             await _lead(cluster, "n2")
             await _check(kv, written)
             assert await cluster.leader() == "n2"
@@ -91,7 +91,7 @@ async def test_replica_with_a_damaged_record_is_replaced_and_healed(tmp_path: Pa
 
 @pytest.mark.slow
 async def test_damage_of_the_only_replica_destroys_nothing_else(tmp_path: Path) -> None:
-    """Nobody can heal a cluster of one: it says what is wrong and keeps what it has."""
+    """A single node has no copy to repair from: it reports the corruption and keeps its other data."""
     async with ProcessCluster(tmp_path, nodes=1, flags=FLUSH) as cluster:
         written = await _written(cluster)
         flip(cluster["n1"].data / "state", MARK)

@@ -1,6 +1,6 @@
-"""Directories that are not what the node's start finds them to be: wiped, in use, of another node, of nobody.
+"""Tests starting a node on a data directory that is wiped, in use, another node's, or not a node's at all.
 
-Method: real processes; each refusal is one line on stderr and exit code 2.
+Uses real processes. Each refusal must be one line on stderr and exit code 2.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ ALL = ("n1", "n2", "n3")
 
 
 async def _refusal(node: NodeProcess, *flags: str) -> str:
-    """Start it, and the one line with which it refuses."""
+    """Start the node and return the single error line with which it refuses to run."""
     since = node.output_bytes
     await node.start(*flags)
     assert await node.ended() == 2, node.output(since)
@@ -30,7 +30,7 @@ async def _refusal(node: NodeProcess, *flags: str) -> str:
 
 @pytest.mark.slow
 async def test_wiped_node_joins_as_a_new_one_once_the_old_is_removed(tmp_path: Path) -> None:
-    """Under its old name it would vote twice in one term, so the name is taken until the old node is declared gone."""
+    """A wiped node could vote twice in one term, so its name stays reserved until the old member is removed."""
     async with ProcessCluster(tmp_path) as cluster, cluster.client() as kv:
         written = {b"key-%03d" % n: b"v" * 100 for n in range(200)}
         await kv.put_many(written)
@@ -45,7 +45,7 @@ async def test_wiped_node_joins_as_a_new_one_once_the_old_is_removed(tmp_path: P
         await cluster.wait_ready()
         await cluster.wait_replicated(*ALL)
         assert (await cluster.get("n3", "/v1/status"))["node_id"] != old_id
-        await cluster.kill("n1")  # now the new one is needed
+        await cluster.kill("n1")  # the quorum now needs the new n3
         await kv.put(b"after", b"1")
         assert {item.key: item.value async for item in kv.scan(prefix=b"key-")} == written
 

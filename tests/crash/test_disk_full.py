@@ -1,7 +1,7 @@
-"""A disk that is nearly full: writes are refused as such, deletes and reads go on, leaderships move to nodes with room,
-and all comes back by itself.
+"""On a nearly full disk, writes are rejected with a disk-full error, deletes and reads continue, and leadership moves
+to nodes with free space. The node recovers automatically once space is freed.
 
-Method: real processes on a small ext4, filled by a file that only reserves its space.
+Uses real processes on a small ext4 file system, filled by a preallocated file.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ from kvstore.testing.process_cluster import ProcessCluster
 from tests.crash.small_disk import small_disk
 
 DISK_BYTES = 4_096 * MIB  # sparse
-NEARLY_FULL_BYTES = 600 * MIB  # below the bound of 1 GiB
+NEARLY_FULL_BYTES = 600 * MIB  # below the 1 GiB threshold
 FULL_BYTES = 100 * MIB  # below the reserve
 
 
@@ -95,7 +95,7 @@ async def _lead(cluster: ProcessCluster, name: str) -> None:
 
 @pytest.mark.slow
 async def test_leadership_leaves_a_node_whose_disk_is_full(tmp_path: Path) -> None:
-    """Clients do not notice: their writes go to a node with room. The full one still follows and votes."""
+    """Clients are unaffected, because writes go to a node with free space. The full node still follows and votes."""
     with small_disk(tmp_path, size_bytes=DISK_BYTES) as disk:
         async with ProcessCluster(tmp_path, disks={"n1": disk.path}) as cluster:
             await _lead(cluster, "n1")
@@ -106,12 +106,12 @@ async def test_leadership_leaves_a_node_whose_disk_is_full(tmp_path: Path) -> No
                 await load.stop()
                 await load.check()
                 assert not load.outcomes.errors, load.outcomes.errors[:3]
-                # With a deadline this short a write may end between the moment in which the disk is full and that in
-                # which another node leads; on a busy machine that takes some tenths of a second.
+                # With such a short deadline, a write may expire after the disk fills up and before another node
+                # takes over. On a busy machine that window lasts a few hundred milliseconds.
                 assert len(load.outcomes.refused) < 100, "a second, at the pace of these writers"
 
             async def is_refused() -> bool:
-                """Until the leader has heard of the full disk, n1 takes the leadership and passes it on."""
+                """Until the leader learns of the full disk, n1 accepts the leadership and passes it on."""
                 try:
                     await cluster.ask("n2", "POST", "/v1/shards/2/transfer", {"node": "n1"})
                 except AssertionError as error:
@@ -126,14 +126,14 @@ async def test_leadership_leaves_a_node_whose_disk_is_full(tmp_path: Path) -> No
 
 @pytest.mark.slow
 async def test_disk_that_is_really_full_ends_the_node_and_loses_nothing(tmp_path: Path) -> None:
-    """ENOSPC in a commit is final for the process; with room it starts again with all that it acknowledged."""
+    """ENOSPC during a commit is fatal. Once space is freed, the node restarts with all acknowledged writes."""
     with small_disk(tmp_path, size_bytes=DISK_BYTES) as disk:
         async with ProcessCluster(tmp_path, nodes=1, disks={"n1": disk.path}) as cluster, cluster.client() as kv:
             keys = [b"key-%05d" % n for n in range(4_000)]
             await kv.put_many((key, b"v" * 100) for key in keys)
             await _has_reserve(cluster, "n1", True)
             ballast = [disk.fill_up(leave_bytes=FULL_BYTES)]
-            await _has_reserve(cluster, "n1", False)  # its space goes, too
+            await _has_reserve(cluster, "n1", False)  # fill the released reserve too
             ballast.append(disk.fill_up(leave_bytes=0))
             deleted: set[bytes] = set()
             unknown: set[bytes] = set()

@@ -41,7 +41,8 @@ async def test_writes_go_on_soon_after_the_leader_was_killed(tmp_path: Path, kil
 
 @pytest.mark.slow
 async def test_paused_leader_is_replaced_and_follows_when_it_wakes(tmp_path: Path) -> None:
-    """Its connections stay open, so only the election timeout tells; what it still believes harms nobody."""
+    """The paused leader's connections stay open, so only the election timeout detects the failure. Its stale state must
+    do no harm when it resumes."""
     async with ProcessCluster(tmp_path) as cluster, cluster.client() as kv, Load(kv, pause=0.01) as load:
         paused = await cluster.leader()
         await load.accepted(time.monotonic(), seconds=10)

@@ -29,7 +29,7 @@ _MEMBER = re.compile(r"member (\S+) \(node ([0-9a-f]{8}) at \S+, incarnation (\d
 
 
 async def gossip(cluster: ProcessCluster, name: str, kind: str = "members") -> dict[str, float]:
-    """The node's kvstore_gossip_... by its label; empty when it does not answer."""
+    """Return the node's kvstore_gossip_<kind> samples by label, or {} if the node does not respond."""
     url = f"http://{cluster[name].address}/metrics"
     try:
         async with aiohttp.ClientSession() as http, http.get(url, timeout=aiohttp.ClientTimeout(total=2)) as response:
@@ -50,7 +50,7 @@ async def all_alive(cluster: ProcessCluster) -> None:
 
 
 def reported(cluster: ProcessCluster, by: str, of: str, since: int = 0) -> list[tuple[str, int, str]]:
-    """(node id, incarnation, state) at each change of the member's state, as the node's log has them."""
+    """Return (node id, incarnation, state) for each state change of member `of` in the log of node `by`."""
     lines = cluster[by].output(since)
     found = [match.groups() for line in lines if (match := _MEMBER.search(line)) is not None]
     return [(node, int(incarnation), state) for name, node, incarnation, state in found if name == of]
@@ -67,7 +67,7 @@ async def until_notified(
 
 @pytest.mark.slow
 async def test_a_paused_process_comes_back_as_the_same_member(tmp_path: Path) -> None:
-    """Once it wakes while it is only suspected, and refutes; once after it was declared dead."""
+    """The process is resumed twice: while it is only suspected, and after it was declared dead."""
     async with ProcessCluster(tmp_path, flags=QUICK) as cluster:
         await all_alive(cluster)
         node, first, _ = reported(cluster, "n1", "n3")[0]
@@ -83,7 +83,7 @@ async def test_a_paused_process_comes_back_as_the_same_member(tmp_path: Path) ->
             assert [one for *_, one in changes].count("dead") == (state == "dead")
             _, incarnation, last = changes[-1]
             assert last == "alive"
-            assert incarnation > first  # it has refuted, and is still the same process
+            assert incarnation > first  # the same process refuted the report
             assert incarnation // INCARNATIONS_PER_BOOT == 1
             first = incarnation
         await cluster.wait_ready()
@@ -91,7 +91,7 @@ async def test_a_paused_process_comes_back_as_the_same_member(tmp_path: Path) ->
 
 @pytest.mark.slow
 async def test_a_killed_and_restarted_process_has_a_higher_incarnation(tmp_path: Path) -> None:
-    """Once after it was declared dead, once before anybody has missed it."""
+    """The node is restarted twice: after it was declared dead, and before its failure is detected."""
     async with ProcessCluster(tmp_path, flags=QUICK) as cluster:
         await all_alive(cluster)
         since = cluster["n1"].output_bytes
@@ -112,7 +112,7 @@ async def test_a_killed_and_restarted_process_has_a_higher_incarnation(tmp_path:
 
 @pytest.mark.slow
 async def test_a_flood_of_noise_evicts_nobody(tmp_path: Path) -> None:
-    """10,000 datagrams a second to each of three nodes in turn, forged and garbage, while clients write."""
+    """Sends 10,000 forged and garbage datagrams per second to each of three nodes in turn while clients write."""
     file = tmp_path / "secret"
     file.write_text(OLD)
     flags = ("--cluster-secret-file", str(file))  # with QUICK, a process that stalls for a second is declared dead
@@ -137,7 +137,7 @@ async def test_a_flood_of_noise_evicts_nobody(tmp_path: Path) -> None:
 
 
 async def _flood(address: str, *, cluster_id: str, seconds: float) -> int:
-    """How many were sent."""
+    """Send forged and garbage datagrams to the address, and return how many were sent."""
     host, _, port = address.rpartition(":")
     forger = PacketAuthenticator(cluster=cluster_id, node="f" * 32, boots=1, secrets=(b"a guess of the secret",))
     rng = random.Random(3)
@@ -155,7 +155,7 @@ async def _flood(address: str, *, cluster_id: str, seconds: float) -> int:
 
 @pytest.mark.slow
 async def test_the_secret_is_changed_by_its_file_while_clients_write(tmp_path: Path) -> None:
-    """Each step reaches one node after the other; behind each, one is restarted and must be let in."""
+    """Each rotation step is applied node by node. After each step, one node is restarted and must be able to rejoin."""
     file = tmp_path / "secret"
     file.write_text(OLD)
     flags = (*QUICK, "--cluster-secret-file", str(file))

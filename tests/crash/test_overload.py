@@ -1,4 +1,4 @@
-"""Ten times the load that three real nodes carry, from clients who do not wait for answers.
+"""Offers three real nodes ten times their capacity from open-loop clients.
 
 Goodput and latency depend on the machine: benchmarks/overload.py measures them, and tests/replica/test_admission.py
 checks admission control in virtual time.
@@ -15,7 +15,7 @@ from kvstore.testing.process_cluster import ProcessCluster
 
 FACTOR = 10
 ROUNDS_MAX = 4
-RSS_MIB_MAX = 400.0  # idle 50; the tables may hold 64 MiB, the flush as much, and what was read from sockets
+RSS_MIB_MAX = 400.0  # 50 when idle, up to 64 MiB each for the tables and the flush, plus data read from sockets
 
 
 @pytest.mark.slow

@@ -1,7 +1,7 @@
-"""The power of all nodes' disk fails while clients write: what was acknowledged had been synced, so it is there.
+"""Cuts the power to the nodes' disk while clients write. Acknowledged writes were synced, so they must survive.
 
-Method: the data of three real processes lies on one small ext4, which is shut down without a flush of its journal; that
-loses what was only written, as a power cut does (SIGKILL does not: the kernel keeps what a dead process wrote).
+Three real processes store their data on one small ext4 file system, which is shut down without flushing its journal.
+Like a power cut, this loses unsynced writes. SIGKILL does not, because the kernel keeps a dead process's writes.
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ DISK_BYTES = 4_096 * MIB  # sparse; a smaller one would count as nearly full
 @pytest.mark.slow
 @pytest.mark.parametrize("whole", [True, False], ids=["all-nodes", "one-node"])
 async def test_power_cut_loses_nothing_that_was_acknowledged(tmp_path: Path, whole: bool) -> None:
-    """`whole`: all nodes lie on the disk; otherwise only n1, and the others go on."""
+    """If `whole` is true, all nodes use the failing disk. Otherwise only n1 does, and the others keep serving."""
     rng = random.Random(7)
     with small_disk(tmp_path, size_bytes=DISK_BYTES) as disk:
         on_disk = ("n1", "n2", "n3") if whole else ("n1",)
@@ -37,7 +37,7 @@ async def test_power_cut_loses_nothing_that_was_acknowledged(tmp_path: Path, who
             for number in range(CUTS):
                 await asyncio.sleep(rng.uniform(0.3, 1.0))
                 disk.cut_power()
-                # Nothing can be acknowledged by these any more; who notices first ends by itself.
+                # These nodes can no longer acknowledge writes. A node that hits the I/O error exits by itself.
                 await asyncio.sleep(0.1)
                 await asyncio.gather(*(cluster[name].kill() for name in on_disk))
                 disk.unmount()

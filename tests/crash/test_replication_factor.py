@@ -1,8 +1,8 @@
-"""The replication factor of a keyspace changed while writes run: from three to five, back, and to one.
+"""Changes a keyspace's replication factor under write load: from three to five, back to three, and to one.
 
-Goal: nothing acknowledged is lost and no caller sees an error, each factor is reached in every shard, and with five
-replicas two nodes may die at once; another keyspace keeps its own factor all the while. Method: five processes, a
-keyspace in several shards, writers that remember.
+No acknowledged write may be lost and no client may see an error. Every shard must reach each factor, five replicas must
+tolerate two simultaneous node failures, and another keyspace must keep its own factor throughout. Uses five processes,
+a keyspace with several shards, and writers that record acknowledged writes.
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ async def set_factor(cluster: ProcessCluster, factor: int) -> None:
 
 
 async def voters(cluster: ProcessCluster, keyspace: str = "default") -> dict[int, list[str]]:
-    """By shard of the keyspace, as its leader has it; a shard that changes just now has none."""
+    """Return the voters of each of the keyspace's shards according to its leader, or [] during a membership change."""
     found: dict[int, list[str]] = {}
     for name, node in cluster.nodes.items():
         rows: list[dict[str, Any]] = (await cluster.get(name, "/v1/shards") or []) if node.running else []
@@ -73,11 +73,11 @@ async def test_a_keyspace_gets_more_and_fewer_replicas_while_it_is_written(tmp_p
             await load.check()
         assert not load.outcomes.errors, load.outcomes.errors[:3]
         print(load.summary())
-        await reached(cluster, 1)  # still, or again: balance may just move one of them
+        await reached(cluster, 1)  # wait again: rebalancing may be moving a replica
 
 
 async def _has_two(cluster: ProcessCluster) -> bool:
-    """Unless balance moves one of them just now."""
+    """Whether the keyspace "other" has two voters. False while rebalancing moves one of them."""
     return [len(nodes) for nodes in (await voters(cluster, "other")).values()] == [2]
 
 

@@ -1,8 +1,8 @@
-"""Every node is killed with SIGKILL again and again while clients write; nothing that was promised is lost.
+"""Repeatedly kills nodes with SIGKILL while clients write, and checks that no acknowledged write is lost.
 
-Method: three real processes, writers through the client library, ten rounds; in each one node, the leader, two nodes
-or all three die at the same moment, or all three twice. The state is flushed often, so that kills hit flushes, too.
-CRASH_SEED and CRASH_ROUNDS choose other moments and more rounds.
+Uses three real processes and writers on the client library. Each round kills one node, the leader, two nodes, all three
+at once, or all three twice. The state is flushed often, so that kills also interrupt flushes. CRASH_SEED changes the
+timing and CRASH_ROUNDS the number of rounds.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ from kvstore.testing.process_cluster import ProcessCluster
 SEED = int(os.environ.get("CRASH_SEED", "1"))
 ROUNDS = int(os.environ.get("CRASH_ROUNDS", "5"))
 ALL = ("n1", "n2", "n3")
-KINDS = ("one", "leader", "two", "all", "twice")  # twice: all, and again while they start
+KINDS = ("one", "leader", "two", "all", "twice")  # twice: kill all, then kill them again during startup
 
 
 async def _victims(kind: str, cluster: ProcessCluster, rng: random.Random) -> tuple[str, ...]:
@@ -54,7 +54,7 @@ async def test_killed_nodes_lose_nothing_that_was_acknowledged(tmp_path: Path) -
                     failovers.append(failover)
             await cluster.start(*victims)
             if kind == "twice":
-                await asyncio.sleep(rng.uniform(0.1, 1.5))  # while they load, connect and elect
+                await asyncio.sleep(rng.uniform(0.1, 1.5))  # while they load data, connect and elect leaders
                 await cluster.kill(*victims)
                 await cluster.start(*victims)
             back = await load.accepted(time.monotonic(), seconds=15)

@@ -1,6 +1,6 @@
-"""A leader whose disk hangs: others lead, clients go on, and it takes part again when the disk does.
+"""When a leader's disk hangs, another node takes over and clients continue. The node rejoins when its disk recovers.
 
-Method: real processes; a preloaded library makes the syncs of one of them last.
+Uses real processes. A preloaded library delays the syncs of one of them.
 """
 
 from __future__ import annotations

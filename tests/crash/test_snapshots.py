@@ -1,7 +1,7 @@
-"""Replicas that are so far behind that they need a snapshot, and what can go wrong on its way.
+"""Tests replicas that lag far enough to need a snapshot, and failures during the transfer.
 
-Method: production nodes in this process, with a log that is kept for 64 KiB only, and a gate between chunks of the
-sender's reader, where the test damages, stops and kills.
+Uses production nodes in this process that retain only 64 KiB of log. A gate pauses the sender between chunks, so that
+the test can corrupt data and stop or kill nodes mid-transfer.
 """
 
 from __future__ import annotations
@@ -39,7 +39,7 @@ async def cluster() -> AsyncIterator[LocalCluster]:
 
 
 class Gate:
-    """Chunks from `at` on wait at the sender until `open` is set; `reached` tells that one waits."""
+    """Blocks chunks from number `at` onward at the sender until `open` is set. Sets `reached` when one blocks."""
 
     def __init__(self, monkeypatch: pytest.MonkeyPatch, *, at: int) -> None:
         self.reached = asyncio.Event()
@@ -66,9 +66,9 @@ async def gate(monkeypatch: pytest.MonkeyPatch) -> Gate:
 
 
 async def _leave_behind(cluster: LocalCluster, kv: Client) -> str:
-    """A follower is stopped, and so much is written that all of KEYS is compacted everywhere; its name.
+    """Kill a follower, write KEYS keys, and wait until the other nodes have compacted them. Return its name.
 
-    Not only the entry that it needs next: a snapshot from before the keys would have no ten chunks.
+    Compacting only the follower's next entry is not enough: a snapshot taken before the keys would not have ten chunks.
     """
     await kv.put(b"before", b"1")
     leader = await cluster.leader()
@@ -87,7 +87,7 @@ async def _leave_behind(cluster: LocalCluster, kv: Client) -> str:
 
 
 async def _caught_up(cluster: LocalCluster, name: str) -> None:
-    """Until the node has applied all that is committed now, and is not barred from voting."""
+    """Wait until the node has applied all currently committed entries and is allowed to vote."""
     target = cluster.nodes[await cluster.leader()].host.core.replicas[2].raw.commit
 
     async def level() -> bool:
@@ -104,8 +104,8 @@ async def _caught_up(cluster: LocalCluster, name: str) -> None:
 
 
 async def _check_on(cluster: LocalCluster, name: str, kv: Client) -> None:
-    """Everything is on this node: it is needed for the quorum and made the leader."""
-    await cluster.nodes[name].admin.placement.set_settings({"rebalance": False})  # which might move it back
+    """Check that the node has all keys, by making it the leader and necessary for the quorum."""
+    await cluster.nodes[name].admin.placement.set_settings({"rebalance": False})  # keep the leader in place
     leader = await cluster.leader()
     await cluster.kill(next(one for one in cluster.nodes if one not in (name, leader)))
     await make_leader(cluster, name)
@@ -172,7 +172,7 @@ async def test_receiver_killed_in_the_middle_is_healed_after_its_start(
 
 
 async def test_leader_killed_in_the_middle_is_replaced_as_the_sender(cluster: LocalCluster, gate: Gate) -> None:
-    """The receiver must not wait for the rest of a snapshot that will not come: another leader has another one."""
+    """The receiver must abandon the incomplete snapshot, because the new leader sends a different one."""
     async with cluster.client(timeout=20) as kv:
         behind = await _leave_behind(cluster, kv)
         node = await cluster.start(behind)
@@ -188,7 +188,7 @@ async def test_leader_killed_in_the_middle_is_replaced_as_the_sender(cluster: Lo
 
         await cluster.until(led)
         await kv.put(b"after", b"1")
-        async with asyncio.timeout(15):  # not the half minute for which a broken stream is waited for
+        async with asyncio.timeout(15):  # less than the 30 s timeout for a broken stream
             await _caught_up(cluster, behind)
         assert node.metrics.snapshots_installed == 1
         await _check_on(cluster, behind, kv)

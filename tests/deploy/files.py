@@ -49,7 +49,7 @@ def promtool(*arguments: str, given: bytes = b"", folder: Path = DEPLOY / "prome
 
 
 def generations() -> list[list[str]]:
-    """The commands of this machine that understand such files."""
+    """Return the Compose commands that are installed on this machine."""
     found = []
     for command in (["docker", "compose"], ["docker-compose"]):
         if shutil.which(command[0]) is None:

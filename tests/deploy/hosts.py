@@ -99,7 +99,7 @@ class Hosts:
         return outputs
 
     def install_package(self):
-        """As printed on the workstation, with downloaded wheels in place of PyPI. The hosts get copies."""
+        """Run the documented workstation commands, with downloaded wheels in place of PyPI. The hosts get copies."""
         source, wheels = self._folder / "source", self._folder / "wheels"
         copy_sources(source)
         platform = ["--python-version", "3.11", "--only-binary", ":all:"]
@@ -122,7 +122,7 @@ class Hosts:
             self.run(machine, block[block.index("ln -sf") :])
 
     def reboot(self, *machines):
-        """It watches the consoles, because a command that entered a machine during its shutdown would block that."""
+        """Reboot and wait by watching the consoles: a command run in a machine would block its shutdown."""
 
         def boots(machine):
             return (self._disks / f"h{machine}" / "log").read_bytes().count(b"Welcome to")

@@ -1,6 +1,6 @@
-"""A real Prometheus for a test: scrapes a cluster, evaluates rules, answers queries. Debian has it as `prometheus`.
+"""Runs a real Prometheus (Debian package `prometheus`) that scrapes a cluster, evaluates rules and answers queries.
 
-Invariant: after the context is left, the process and its data are gone.
+Invariant: leaving the context stops the process and deletes its data.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ START_SECONDS_MAX = 20.0
 
 
 def prometheus_missing() -> str:
-    """Why there is none; "" = there is."""
+    """Return the reason why Prometheus is unavailable, or "" if it is installed."""
     lacking = [tool for tool in ("prometheus", "promtool") if shutil.which(tool) is None]
     return f"{' and '.join(lacking)} not installed (Debian: apt-get install prometheus)" if lacking else ""
 
@@ -39,8 +39,8 @@ class Prometheus:
     def __init__(
         self, folder: Path, targets: Mapping[str, str], rules: str = "groups: []\n", *, config: Path | None = None
     ) -> None:
-        """`targets`: HOST:PORT by the name that becomes their label `instance`. `rules`: the text of a rule file.
-        `config`: a configuration to be used as it is, instead of all that."""
+        """`targets` maps each `instance` label to HOST:PORT. `rules` is the text of a rule file. If `config` is given,
+        that file is used unchanged instead of both."""
         self._folder = folder
         self._targets = targets
         self._rules = rules
@@ -69,7 +69,7 @@ class Prometheus:
     def _write_config(self) -> Path:
         (self._folder / "rules.yml").write_text(self._rules)
         groups = [{"targets": [address], "labels": {"instance": name}} for name, address in self._targets.items()]
-        config = {  # JSON is YAML
+        config = {  # JSON is valid YAML
             "global": {"scrape_interval": "500ms", "evaluation_interval": "500ms", "scrape_timeout": "500ms"},
             "rule_files": ["rules.yml"],
             "scrape_configs": [{"job_name": "kvstore", "static_configs": groups}],
@@ -105,7 +105,7 @@ class Prometheus:
         return await asyncio.to_thread(get)
 
     async def query(self, expression: str) -> list[dict[str, Any]]:
-        """An instant query's samples. Raises HTTPError where the expression is wrong."""
+        """Return the samples of an instant query. Raises HTTPError if the expression is invalid."""
         found: list[dict[str, Any]] = (await self._get(f"/api/v1/query?query={urllib.parse.quote(expression)}"))[
             "result"
         ]
@@ -126,11 +126,11 @@ class Prometheus:
             raise AssertionError(f"no samples for {expression}") from None
 
     async def instances(self) -> set[str]:
-        """The label `instance` of whatever is scraped, or tried."""
+        """Return the `instance` labels of all active scrape targets, whether up or down."""
         return {one["labels"]["instance"] for one in (await self._get("/api/v1/targets"))["activeTargets"]}
 
     async def firing(self) -> set[tuple[str, str]]:
-        """(alert, instance or "") of those that fire."""
+        """Return (alert name, instance or "") for each firing alert."""
         alerts = (await self._get("/api/v1/alerts"))["alerts"]
         return {
             (one["labels"]["alertname"], one["labels"].get("instance", ""))

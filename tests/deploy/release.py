@@ -32,7 +32,7 @@ class Release:
         return self.plane.call("GET", f"/apis/policy/v1/namespaces/{self.namespace}/poddisruptionbudgets/kvstore")
 
     def pods(self):
-        """By ordinal."""
+        """Return the pods by ordinal."""
         return {int(pod["metadata"]["name"].rpartition("-")[2]): pod for pod in self.plane.pods(self.namespace)}
 
     def scheduled(self, number):

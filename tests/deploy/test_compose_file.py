@@ -1,7 +1,7 @@
-"""docker-compose.yml says what it is to say, and both generations of Compose read it alike.
+"""Checks the contents of docker-compose.yml, and that Compose v1 and v2 interpret it the same way.
 
-Method: the file is read; docker-compose (1.29) and docker compose (v2), whichever is installed, resolve it, which asks
-no engine. What becomes of it when it runs is tested by tests/compose.
+The file is parsed directly, and resolved by whichever of docker-compose (1.29) and docker compose (v2) is installed.
+Neither needs a Docker engine. tests/compose tests the running containers.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ TEXT = FILE.read_text()
 FOUNDERS, JOINERS = ("n1", "n2", "n3"), ("n4", "n5")
 NODES = (*FOUNDERS, *JOINERS)
 
-KEYS_OF_BOTH = {  # of a service, that 1.29 and v2 know and mean alike
+KEYS_OF_BOTH = {  # service keys that Compose 1.29 and v2 interpret the same way
     "image", "build", "init", "restart", "stop_grace_period", "read_only", "cap_drop", "security_opt", "secrets",
     "healthcheck", "logging", "hostname", "environment", "ports", "volumes", "profiles", "command", "depends_on",
     "pull_policy", "entrypoint",

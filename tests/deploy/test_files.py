@@ -1,6 +1,6 @@
-"""What deploy/ holds fits together, and what the code shows: names, rules, runbooks, dashboards, documentation.
+"""Checks that deploy/ is consistent with itself and with the code: names, rules, runbooks, dashboards and docs.
 
-Method: the files are read and compared; promtool, where there is one, judges the rules, the configuration and a scrape.
+The files are parsed and compared. If promtool is installed, it validates the rules, the configuration and a scrape.
 """
 
 from __future__ import annotations
@@ -62,13 +62,13 @@ def test_each_rule_fires_when_it_should_and_not_before() -> None:
 
 @pytest.mark.parametrize("alert", ALERT_NAMES)
 def test_each_rule_has_a_runbook(alert: str) -> None:
-    """The section exists, and the rule names it."""
+    """docs/alerts.md has a section for the alert, and the rule refers to it."""
     assert f"runbook: docs/alerts.md#{alert.lower()}\n" in ALERTS
     assert f"\n## {alert}\n" in (ROOT / "docs" / "alerts.md").read_text()
 
 
 def test_runbooks_become_links(tmp_path: Path) -> None:
-    """By the command that the page has."""
+    """Runs the sed command given in docs/alerts.md."""
     (command,) = re.findall(r"^sed -i .*runbook.*$", (ROOT / "docs" / "alerts.md").read_text(), re.MULTILINE)
     rules = tmp_path / "deploy" / "prometheus" / "alerts.yml"
     rules.parent.mkdir(parents=True)
@@ -99,7 +99,7 @@ def test_each_runbook_belongs_to_a_rule() -> None:
     ],
 )
 def test_rules_warn_from_where_everything_else_does(alert: str, level: str) -> None:
-    """None fires while the page at / and kvctl say that all is well."""
+    """The rules share their thresholds with the dashboard and kvctl, so none fires while those show no problem."""
     (rule,) = re.findall(rf"- alert: {alert}\n +expr: (.*?\n) +for: ", ALERTS, re.DOTALL)
     assert level in rule
 
@@ -129,7 +129,7 @@ def panels(dashboard: Path) -> Iterator[dict[str, Any]]:
 
 @pytest.mark.parametrize("dashboard", DASHBOARDS, ids=lambda path: path.stem)
 def test_dashboards_are_whole(dashboard: Path) -> None:
-    """Panels lie on the grid without overlap, know the provisioned source, and ask for metrics that exist."""
+    """Panels fit the grid without overlap, use the provisioned data source, and query only metrics that exist."""
     source = re.findall(r"uid: (\S+)", (DEPLOY / "grafana/provisioning/datasources/prometheus.yml").read_text())
     taken: set[tuple[int, int]] = set()
     ids = [one["id"] for one in json.loads(dashboard.read_text())["panels"]]
@@ -146,10 +146,10 @@ def test_dashboards_are_whole(dashboard: Path) -> None:
 
 
 def test_dashboards_show_every_metric_of_the_store() -> None:
-    """Or it is named here, with what shows it instead."""
+    """Each exception is listed below with where its information is shown instead."""
     elsewhere = {
         "kvstore_build_info",  # kvctl members
-        "kvstore_gossip_packets_total",  # its bytes are shown
+        "kvstore_gossip_packets_total",  # the byte count is shown
         "kvstore_gossip_hints",  # GET /v1/routes
         "kvstore_gossip_send_errors_total",  # errors are in the log
         "kvstore_storage_automatic_defrags_total",  # the files' sizes are shown, and runs are in the log
@@ -187,7 +187,7 @@ A queue's consumer has [metrics of its own](queues.md#consumer-loop).
 
 
 def page() -> str:
-    """docs/metrics.md, made from the code."""
+    """Generate the text of docs/metrics.md from the metric definitions."""
     lines = [PAGE_HEAD]
     for family in sorted((one for one in families() if not one.name.startswith("process_")), key=lambda one: one.name):
         name = f"{family.name}_total" if family.type == "counter" else family.name

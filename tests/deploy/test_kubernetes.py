@@ -150,7 +150,7 @@ def test_pods_spread_over_zones_and_only_ready_ones_serve_clients(plane, namespa
 
 
 def test_no_rollout_stops_a_second_pod(plane):
-    """By the manual's commands. Each rollout waits for the pod that is down, and then finishes by itself."""
+    """Uses the manual's commands. Each rollout waits for the pod that is down, and then finishes by itself."""
     release = Release(plane, "db")
     make, *commands, _exec = manual("helm install")
     release.do(f"{make} -f {ROOT}/Makefile KVCTL={Path(sys.executable).with_name('kvctl')}")
@@ -562,7 +562,7 @@ def test_a_cluster_is_installed_grown_and_shrunk(plane, namespace, local):
 
 
 def test_a_stopping_node_runs_on_until_it_can_stop(plane, namespace, local):
-    """The hooks run beside real nodes. That of the dead node shows how long a hook waits in vain."""
+    """The hooks run beside real nodes. The dead node's hook shows how long a hook waits before giving up."""
     release = Installation(plane, namespace, local)
     plane.install(namespace, release.values)
     pods = scheduled(plane, namespace, 3)

@@ -1,8 +1,8 @@
-"""A real Prometheus scrapes a real cluster: dashboards get answers, and each alert fires by a fault and ends after it.
+"""Scrapes a real cluster with a real Prometheus: dashboard queries return data, and each alert fires and resolves.
 
-Method: three nodes under load, Debian's Prometheus, the rules of deploy/ with short times instead of minutes. One fault
-after the other is begun, seen as an alert, healed, and seen to end. Where a fault can't be had in one process, that is
-replaced by which the node meets the world: the disk's free bytes, the clock, the log's commit.
+Uses three nodes under load, Debian's Prometheus, and the rules in deploy/ with shortened durations. Each fault is
+injected, observed as an alert, healed and observed to resolve. Faults that cannot be produced within one process are
+simulated by replacing the node's source of free disk space, its clock or its log commit.
 """
 
 from __future__ import annotations
@@ -41,7 +41,7 @@ from tests.deploy.files import ALERT_NAMES, ALERTS, DASHBOARDS, DEPLOY, promtool
 from tests.deploy.prometheus import Prometheus, prometheus_missing
 
 WINDOW = "8s"
-"""Instead of the minutes over which rules look; sixteen scrapes."""
+"""Replaces the rules' range windows, which are minutes long. Covers 16 scrapes."""
 WRITERS = 8
 
 if missing := prometheus_missing():
@@ -57,10 +57,10 @@ def quick(rules: str) -> str:
 
 
 class Dials:
-    """What the test sets, and nodes see instead of the world."""
+    """Simulated disk space, set by the test and reported to the nodes."""
 
     def __init__(self) -> None:
-        self.free: dict[str, float] = {}  # node -> part of its disk that is free
+        self.free: dict[str, float] = {}  # node -> fraction of its disk that is free
 
     def space(self, path: Path) -> tuple[int, int]:
         total = 1 << 40
@@ -95,7 +95,7 @@ async def cluster(dials: Dials) -> AsyncIterator[LocalCluster]:
 
 
 async def write(client: Client, writer: int) -> None:
-    """For ever; faults make it fail now and then."""
+    """Write and read until cancelled, ignoring the errors that faults cause."""
     number = 0
     while True:
         number += 1
@@ -118,7 +118,7 @@ seen: set[str] = set()
 
 @contextmanager
 def expect(*alerts: str) -> Iterator[None]:
-    """For the last test, which looks whether any rule was never seen to fire."""
+    """Record the alerts as fired. The last test checks that every rule has fired."""
     yield
     seen.update(alerts)
 
@@ -132,7 +132,7 @@ async def test_every_query_of_the_dashboards_has_an_answer(cluster: LocalCluster
         page: dict[str, Any] = json.loads(dashboard.read_text())
         queries += [one["expr"] for panel in page["panels"] for one in panel.get("targets", [])]
         for annotation in page["annotations"]["list"]:
-            await prometheus.query(annotation["expr"])  # may have nothing to show, but must be PromQL
+            await prometheus.query(annotation["expr"])  # may return no samples, but must be valid PromQL
     assert len(queries) > 60
     for query in queries:
         asked = query.replace("$__rate_interval", "4s").replace("$instance", ".+")
@@ -154,7 +154,7 @@ async def test_promtool_finds_nothing_in_a_real_scrape(cluster: LocalCluster) ->
 
 
 async def test_the_configuration_calls_nodes_by_their_names(tmp_path: Path) -> None:
-    """Those of the five-node profile, whose names do not resolve here, are no targets that are down."""
+    """Nodes of the five-node profile, whose names do not resolve here, must not appear as targets that are down."""
     async with Prometheus(tmp_path, {}, config=DEPLOY / "prometheus" / "prometheus.yml") as one:
 
         async def found() -> bool:
@@ -164,7 +164,7 @@ async def test_the_configuration_calls_nodes_by_their_names(tmp_path: Path) -> N
 
 
 async def test_nothing_fires_while_all_is_well(cluster: LocalCluster, prometheus: Prometheus) -> None:
-    """Also a check of the rules' queries: what they compare is there."""
+    """Also checks that the series which each rule compares exist."""
     await prometheus.wait_quiet(*ALERT_NAMES)
     rules = re.findall(r"expr: (?:>-\n)?((?:.*?\n)+?) +for:", quick(ALERTS))
     assert len(rules) == len(ALERT_NAMES)
@@ -216,7 +216,7 @@ async def report_cut(cluster: LocalCluster, location: str, age: float, interval:
 
 
 async def test_an_archive_falls_behind(cluster: LocalCluster, prometheus: Prometheus) -> None:
-    """Its last report is just within the limit. The archive that is current does not hide it."""
+    """The stalled archive's last report is just within the limit. An up-to-date archive must not mask it."""
     with expect("KvstoreArchiveBehind"):
         await report_cut(cluster, "/stalled", AGE_LIMIT_SECONDS_MIN - 1)
         await prometheus.wait_firing("KvstoreArchiveBehind")
@@ -248,7 +248,7 @@ async def test_a_disk_fills(cluster: LocalCluster, prometheus: Prometheus, dials
 
 @contextmanager
 def slow_disks(cluster: LocalCluster, seconds: float) -> Iterator[None]:
-    """Every commit of every log takes longer."""
+    """Delay every log commit on every node by `seconds`."""
     with contextlib.ExitStack() as healed:
         for node in cluster.nodes.values():
             writer = node.host.environment.log_store.journaled._writer  # type: ignore[attr-defined]
@@ -273,7 +273,7 @@ async def test_fsync_is_slow(cluster: LocalCluster, prometheus: Prometheus) -> N
 
 
 async def test_the_loop_stalls(cluster: LocalCluster, prometheus: Prometheus) -> None:
-    """All nodes of the test share one."""
+    """All nodes in this test share one event loop."""
     with expect("KvstoreLoopStall"):
         fires = asyncio.ensure_future(prometheus.wait_firing("KvstoreLoopStall", "n1"))
         while not fires.done():
@@ -305,7 +305,7 @@ async def test_more_comes_in_than_is_taken(cluster: LocalCluster, prometheus: Pr
 
 
 async def test_a_replica_does_not_apply(cluster: LocalCluster, prometheus: Prometheus) -> None:
-    """What is committed waits at its door. The rule's thousand entries are a hundred here."""
+    """One replica stops applying committed entries. The rule's threshold is lowered from 1,000 entries to 100."""
     leader = await cluster.leader()
     name = next(one for one in cluster.nodes if one != leader)
     host = cluster.nodes[name].host
@@ -320,7 +320,7 @@ async def test_a_replica_does_not_apply(cluster: LocalCluster, prometheus: Prome
 
 
 async def test_a_key_group_outgrows_a_shard(cluster: LocalCluster, prometheus: Prometheus) -> None:
-    """What counts as large is set to some kilobytes. The group is cut off on both sides, as splitting would do it."""
+    """The threshold is lowered to 10 kB. The shard is split on both sides of the group, as auto-splitting would."""
     keys = [b"{orders}/%d" % number for number in range(100)]
     admin = cluster.nodes["n1"].admin
     with pytest.MonkeyPatch.context() as patch, expect("KvstoreKeyGroupLarge"):
@@ -343,7 +343,7 @@ async def test_a_key_group_outgrows_a_shard(cluster: LocalCluster, prometheus: P
 
 
 async def test_a_replica_is_stopped(cluster: LocalCluster, prometheus: Prometheus) -> None:
-    """The others lead its shard on; a restart heals it."""
+    """The other replicas keep serving the shard, and a restart recovers the stopped one."""
     with expect("KvstoreReplicaStopped"):
         host = cluster.nodes["n3"].host
         host.core.replicas[2].fail("stopped by a test")
@@ -400,7 +400,7 @@ async def test_a_scrub_is_overdue(cluster: LocalCluster, prometheus: Prometheus)
 
 
 async def test_nodes_are_killed(cluster: LocalCluster, prometheus: Prometheus) -> None:
-    """One: the shards lack a replica. Two: nobody leads."""
+    """With one node down, shards are under-replicated. With two down, they have no leader."""
     with expect("KvstoreNodeDown", "KvstoreNodeNotScraped", "KvstoreUnderReplicated", "KvstoreNoLeader"):
         await cluster.kill("n3")
         await prometheus.wait_firing("KvstoreNodeNotScraped", "n3")

@@ -18,7 +18,7 @@ PORT = 7001
 
 @dataclass(frozen=True)
 class Step:
-    """A code block and what it must print (None: anything)."""
+    """A code block and its expected output. None accepts any output."""
 
     language: str
     code: str
@@ -34,7 +34,7 @@ def tour() -> list[Step]:
 
 
 def steps_of(text: str) -> list[Step]:
-    """The code blocks of a text in its order, each with the output that follows it."""
+    """Return the text's code blocks in order, each with the output block that follows it."""
     blocks = re.findall(r"^```(\w+)\n(.*?)^```$", text, re.MULTILINE | re.DOTALL)
     steps: list[Step] = []
     for language, text in blocks:
@@ -48,13 +48,13 @@ def steps_of(text: str) -> list[Step]:
 
 
 def matches(expected: str, printed: str) -> bool:
-    """… is anything, also line breaks."""
+    """Whether the output matches `expected`, in which … matches any text, including line breaks."""
     pattern = ".*".join(re.escape(part) for part in expected.strip().split("…"))
     return re.fullmatch(pattern, printed.strip(), re.DOTALL) is not None
 
 
 def surroundings(folder: Path) -> dict[str, str]:
-    """A PATH with kvctl and python, as after `. .venv/bin/activate`, wherever this test runs."""
+    """Return an environment with kvctl and python on PATH, as after `. .venv/bin/activate`."""
     scripts = folder / "bin"
     scripts.mkdir()
     kvctl = scripts / "kvctl"
@@ -65,12 +65,12 @@ def surroundings(folder: Path) -> dict[str, str]:
 
 
 def run(step: Step, port: int, environment: dict[str, str], python: str = sys.executable) -> str:
-    """What the block prints, both streams in their order."""
+    """Run the code block and return its interleaved stdout and stderr."""
     code = re.sub(r"\b700([123])\b", lambda found: str(port + int(found[1]) - 1), step.code)
     if port != PORT:
         ends = ",".join(f"http://127.0.0.1:{port + place}" for place in range(3))
         environment = environment | {"KVCTL_ENDPOINTS": ends}
-    # From standard input: in the arguments the text would be found by its own pgrep.
+    # Pass the code on stdin: as an argument, it would be matched by a pgrep in the code itself.
     command = ["bash", "-e"] if step.language == "sh" else [python, "-"]
     ended = subprocess.run(
         command,
@@ -87,7 +87,7 @@ def run(step: Step, port: int, environment: dict[str, str], python: str = sys.ex
 
 
 def take(steps: list[Step], cluster: DevProcess, environment: dict[str, str], python: str = sys.executable) -> None:
-    """The tour, or a part of it."""
+    """Run the steps in order and check their output."""
     for step in steps:
         printed = run(step, cluster.port, environment, python)
         if step.output is not None:

@@ -1,7 +1,7 @@
 """A client that is generated from the OpenAPI document gets the types that the document promises.
 
-Method: docs/other-languages.md runs as printed against `kvstore dev` with TLS and tokens on. Then every_operation.ts
-uses the page's client, and each response that it received is validated against the document.
+docs/other-languages.md runs as printed against `kvstore dev` with TLS and tokens on. Then every_operation.ts uses the
+page's client, and each response that it received is validated against the document.
 """
 
 import json

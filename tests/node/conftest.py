@@ -1,4 +1,4 @@
-"""What the tests of whole nodes share. They run on uvloop, as nodes do."""
+"""Shared fixtures for the node tests, which run on uvloop as production nodes do."""
 
 from __future__ import annotations
 
@@ -34,6 +34,6 @@ async def cluster() -> AsyncIterator[LocalCluster]:
 
 @pytest.fixture
 async def single() -> AsyncIterator[LocalCluster]:
-    """A cluster of one."""
+    """A single-node cluster."""
     async with LocalCluster(nodes=1) as running:
         yield running

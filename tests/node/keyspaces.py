@@ -13,7 +13,7 @@ def admin_of(cluster: LocalCluster, name: str = "") -> Any:
 
 
 async def create(cluster: LocalCluster, name: str, factor: int | None = None, *, through: str = "") -> Any:
-    """Patiently: a driver that has just begun hears the nodes first."""
+    """Create a keyspace, with retries: a new placement driver first waits for node reports."""
     made: dict[str, Any] = {}
 
     async def done() -> bool:
@@ -29,7 +29,7 @@ async def create(cluster: LocalCluster, name: str, factor: int | None = None, *,
 
 
 def rows_of(cluster: LocalCluster, keyspace: str) -> dict[int, dict[str, Any]]:
-    """Its shards, as their leaders have them."""
+    """Return the keyspace's shards as reported by their leaders."""
     return {
         row["id"]: row
         for name, node in cluster.nodes.items()

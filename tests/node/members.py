@@ -16,18 +16,18 @@ QUICK: dict[str, Any] = {**FAST, "gossip_ms": 200}
 
 
 def _replicas(cluster: LocalCluster, shard: int) -> set[str]:
-    """Names of the nodes with a voter of the shard, as the shard's leader says."""
+    """Return the names of the nodes that hold a voter of the shard, according to its leader."""
     for node in cluster.nodes.values():
         if node.host.leads(shard):
             (row,) = [row for row in node.admin.shards() if row["id"] == shard]
             if row["joint"]:
-                return set()  # both memberships still count
+                return set()  # joint consensus: both configurations still apply
             return {place["node"] for place in row["replicas"] if place["role"] == "voter"}
     return set()
 
 
 async def _all_known(cluster: LocalCluster) -> None:
-    """Until every node has written its record."""
+    """Wait until every node has written its member record."""
 
     async def known() -> bool:
         rows = await cluster.nodes["n1"].admin.members()

@@ -9,7 +9,7 @@ from kvstore.client import Client
 
 
 class Load:
-    """Writers that count up keys of their own; remembers what was acknowledged and what failed."""
+    """Writers that each increment their own key, and record acknowledged values and errors."""
 
     def __init__(self, client: Client, *, writers: int = 8) -> None:
         self._client = client
@@ -34,7 +34,7 @@ class Load:
         await asyncio.gather(*self._tasks)
 
     async def check(self) -> None:
-        """Every acknowledged count is there, or a later one of the same writer that was not acknowledged."""
+        """Check that each key holds its last acknowledged count, or a later, unacknowledged one."""
         for key, value in self.acknowledged.items():
             found = await self._client.get(key)
             assert found is not None

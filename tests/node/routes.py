@@ -11,7 +11,7 @@ from kvstore.wire.stream import GetRoutes, Hello, Reply, Request, Routes, decode
 
 
 async def replies(address: str, *frames: Request) -> list[Reply]:
-    """What this node itself says to each of them, in the order of their ids."""
+    """Send the frames directly to this node and return its replies, sorted by id."""
     connector = WebSocketConnector()
     try:
         connection = await connector.dial(address)
@@ -27,7 +27,7 @@ async def replies(address: str, *frames: Request) -> list[Reply]:
 
 
 async def agreed(cluster: LocalCluster) -> bool:
-    """Whether nothing is on its way any more, and every node knows who leads."""
+    """Whether all nodes have the same routes with the correct leaders, and no operator is running."""
     reported = []
     for node in cluster.nodes.values():
         (answer,) = await replies(node.address, GetRoutes(1))

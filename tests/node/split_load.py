@@ -24,7 +24,7 @@ def key_of(number: int) -> str:
 
 
 class Load:
-    """Each writer has keys of its own and rewrites them in turn."""
+    """Each writer overwrites its own set of keys in a loop."""
 
     def __init__(self, client: Client) -> None:
         self.client = client
@@ -41,7 +41,7 @@ class Load:
                 self.written[key_of(number)] = count
 
     async def scan(self) -> None:
-        """Every key that was there before it began is found once, in order, at least as new as it was then."""
+        """Check that each scan returns every existing key once, in order, and no older than when the scan began."""
         while not self.stopped:
             before = dict(self.written)
             reverse = self.scans % 2 == 1

@@ -17,14 +17,14 @@ from tests.replica.requests import write_request
 
 
 class Knot:
-    """A cycle of its own."""
+    """An object that forms a reference cycle with itself."""
 
     def __init__(self) -> None:
         self.itself = self
 
 
 def old_knot(on_end: Callable[[], None]) -> weakref.ref[Knot]:
-    """Garbage that has outlived the young generations."""
+    """Create cyclic garbage that has been promoted to the oldest generation."""
     knot = Knot()
     gc.collect(1)
     found = weakref.ref(knot, lambda _: on_end())

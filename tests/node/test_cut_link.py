@@ -1,4 +1,4 @@
-"""With one link cut permanently, every kind of request works through both of its ends. Method: simulated nodes."""
+"""With one link between simulated nodes cut permanently, every kind of request works through both of its ends."""
 
 import asyncio
 import random

@@ -1,4 +1,4 @@
-"""A cluster inside the caller's process: it leaves nothing behind, and comes as a pytest fixture."""
+"""An in-process cluster leaks no resources and is available as a pytest fixture."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ from tests.node.serving import FAST, running, url
 
 
 def _held() -> set[str]:
-    """What this process has: threads, and what is open, as far as it is a file or a socket."""
+    """Return this process's threads, open files and sockets."""
     found = {f"thread {thread.ident} {thread.name}" for thread in threading.enumerate()}
     for number in os.listdir("/proc/self/fd"):
         try:
@@ -40,7 +40,7 @@ async def _nothing_left(before: set[str], folders: set[str]) -> None:
         while {task for task in asyncio.all_tasks() if task is not asyncio.current_task()}:  # noqa: ASYNC110
             await asyncio.sleep(0.01)
     gc.collect()
-    left = {one for one in _held() - before if " asyncio_" not in one and " uvloop_" not in one}  # the loop's own pool
+    left = {one for one in _held() - before if " asyncio_" not in one and " uvloop_" not in one}  # the loop's executor
     assert not left
     assert set(os.listdir(tempfile.gettempdir())) & {name for name in folders if name.startswith("kvstore-")} == set()
 
@@ -62,7 +62,7 @@ async def test_nothing_is_left_behind(nodes: int) -> None:
 
 
 async def test_cluster_that_cannot_start_leaves_nothing_behind(tmp_path: Path) -> None:
-    """One node is refused at once; the others, which wait for it, are stopped."""
+    """One node refuses to start, and the others, which are waiting for it, are stopped."""
     async with LocalCluster(nodes=1, data=tmp_path, **FAST):
         pass
     (tmp_path / "n1").rename(tmp_path / "n2")
@@ -74,7 +74,7 @@ async def test_cluster_that_cannot_start_leaves_nothing_behind(tmp_path: Path) -
 
 
 async def test_cancelled_start_leaves_nothing_behind() -> None:
-    """Ctrl-C while the founders wait for each other."""
+    """Simulates Ctrl-C while the initial nodes wait for each other."""
     before = _held()
 
     async def enter() -> None:
@@ -91,7 +91,7 @@ async def test_cancelled_start_leaves_nothing_behind() -> None:
 
 
 async def test_the_disk_answers_a_start_that_was_cancelled(monkeypatch: pytest.MonkeyPatch) -> None:
-    """While the first shards are written. Nobody waits for the answer any more, and it must do no harm."""
+    """The start is cancelled while the first shards are being written. The late callback must be harmless."""
     answers: list[Callable[[], None]] = []
 
     def found(*_: object, done: Callable[[], None]) -> None:
@@ -116,7 +116,7 @@ async def test_given_folder_is_kept_and_used_again(tmp_path: Path) -> None:
 
 
 def test_fixture_comes_with_the_package(tmp_path: Path) -> None:
-    """As a user has it: a test file anywhere, no conftest, no import of the plugin."""
+    """Runs a user's test file outside the project, with no conftest and no import of the plugin."""
     (tmp_path / "test_user.py").write_text(
         "import pytest\n"
         "@pytest.mark.asyncio\n"
@@ -168,7 +168,7 @@ def test_a_threaded_cluster_that_cannot_start_leaves_nothing() -> None:
     assert _held() <= before
 
 
-# -- the cluster's secret
+# -- cluster secret
 
 
 async def test_cluster_with_a_secret_works_and_grows() -> None:

@@ -1,6 +1,6 @@
-"""A node whose disk was filled while it was down.
+"""Tests a node whose disk filled up while it was down.
 
-Method: what a killed node leaves, on a small file system that is full but for the reserve.
+The files of a killed node are copied to a small file system, where the reserve file is the only reclaimable space.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ from tests.storage.small_fs import small_file_system
 
 
 async def test_the_reserve_is_given_up_before_the_log_needs_room(tmp_path: Path) -> None:
-    """LMDB gets at the start what only the journal has."""
+    """At startup, entries that are only in the journal are written to LMDB, which needs space."""
     directory = DataDirectory.open(tmp_path / "data")
     log = LmdbLogStore.open_in(directory, loop=asyncio.get_running_loop(), on_fatal=print)
     await durable(lambda done: log.submit([LogWrite(1, entries=entries(1, 60, size=100 * KIB))], done))

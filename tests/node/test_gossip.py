@@ -37,7 +37,7 @@ OLD_IDENTITY = (
 
 
 def leaders(node: Node) -> dict[int, tuple[str, int]]:
-    """Who leads each shard, and in which term, as the node has heard."""
+    """Return each shard's leader and term according to the node's gossip hints."""
     names = {view.member.node: view.member.name for view in node.gossip.driver.members()}
     return {hint.id: (names.get(hint.leader.hex(), "?"), hint.term) for hint in node.gossip.hints.table()}
 
@@ -63,7 +63,7 @@ async def test_every_node_hears_of_all_members_and_leaders() -> None:
 
 
 async def _leaders_known(cluster: LocalCluster) -> None:
-    """Until every node has heard who leads now, of both shards."""
+    """Wait until every node has learned the current leaders of both shards through gossip."""
 
     async def known() -> bool:
         true = {shard: await cluster.leader(shard) for shard in (1, 2)}
@@ -123,7 +123,7 @@ async def test_a_new_address_is_learned() -> None:
 
 
 async def test_all_addresses_may_change_at_once() -> None:
-    """The records, and the founders' list on the disks, lead nowhere then, and there is no quorum to correct them."""
+    """The member records and the stored initial member list are then stale, and there is no quorum to update them."""
     async with LocalCluster(nodes=3, **QUICK) as cluster, cluster.client() as kv:
         await kv.put(b"k", b"v")
         await all_alive(cluster)
@@ -150,7 +150,7 @@ async def test_a_death_is_evidence_only_while_it_is_believed_and_nobody_is_conne
         assert member is not None
         dead = Member(member.node, member.name, member.address, member.incarnation, DEAD)
         reported = MemberChanged(member, dead)
-        node.gossip._on_event(reported)  # it is not what is believed now: the news is late
+        node.gossip._on_event(reported)  # a stale event: gossip's current state differs
         assert gone == []
         monkeypatch.setattr(node.gossip.driver, "member", lambda _: dead)
         node.gossip._on_event(reported)  # a connection is open
@@ -163,14 +163,14 @@ async def test_a_death_is_evidence_only_while_it_is_believed_and_nobody_is_conne
 
 
 async def test_the_secret_is_changed_under_load_and_nobody_is_lost() -> None:
-    """As docs/security.md tells it; after each step a node is restarted, which has to be let in by the others."""
+    """Follows docs/security.md. After each step, one node is restarted and must be able to rejoin."""
     async with LocalCluster(nodes=3, cluster_secrets=(OLD,), **QUICK) as cluster, cluster.client() as kv:
         await all_alive(cluster)
         load = Load(kv)
         for secrets in ((OLD, NEW), (NEW, OLD), (NEW,)):
             for name in ("n1", "n2", "n3"):
                 cluster.nodes[name].set_secrets(secrets)
-                await asyncio.sleep(0.3)  # nodes at different steps probe each other
+                await asyncio.sleep(0.3)  # let nodes at different rotation steps probe each other
             cluster._settings["cluster_secrets"] = secrets
             await cluster.stop("n3")
             await cluster.start("n3")
@@ -243,7 +243,7 @@ async def test_labels_that_cannot_be_sent_refuse_the_start(tmp_path: Path) -> No
 
 
 def test_the_identity_of_an_older_directory_has_not_been_started() -> None:
-    """The record of a directory that was written before starts were counted."""
+    """Decodes an identity record that was written before the `boots` counter existed."""
     key = b"node"
     found = records.decode_struct(key, records.seal(key, OLD_IDENTITY), NodeIdentity)
     assert found == NodeIdentity(1, "ab" * 16, "n1", "cd" * 16, (("n1", "ab" * 16, "127.0.0.1:7001"),))

@@ -1,4 +1,4 @@
-"""A real cluster at rest sleeps, and nobody notices: not its clients, nor when the node dies that led it."""
+"""An idle real cluster hibernates without affecting clients, even when a hibernating leader's node dies."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ def asleep(cluster: LocalCluster) -> bool:
 
 
 async def rest(cluster: LocalCluster) -> None:
-    """Until no group has anything to say for two election timeouts: what follows a start is over."""
+    """Wait until no group has sent a message for two election timeouts, so that startup activity is over."""
 
     async def still() -> bool:
         before = sent(cluster)
@@ -43,4 +43,4 @@ async def test_a_cluster_at_rest_sleeps_and_wakes() -> None:
         await cluster.kill(victim)
         await kv.put(b"k", b"2")
         assert await cluster.leader() != victim  # tests/host/test_hibernation.py bounds the delay, on virtual time
-        await rest(cluster)  # the dead node keeps nobody awake
+        await rest(cluster)  # the dead node does not prevent hibernation

@@ -1,4 +1,4 @@
-"""REST against whole nodes: any node answers for any key; conditions, retries and administration end to end."""
+"""End-to-end REST tests on real nodes: routing of any key through any node, conditions, retries and administration."""
 
 from __future__ import annotations
 
@@ -61,7 +61,7 @@ async def test_idempotency_key_holds_across_a_leader_kill() -> None:
         other = next(iter(cluster.nodes))
         async with http.put(url(cluster, other, path), data=b"1", headers=headers) as response:
             assert response.status == 200, await response.text()
-            assert (await response.json())["revision"] == revision  # the first attempt's answer, not a second write
+            assert (await response.json())["revision"] == revision  # the first attempt's result, not a second write
         async with http.get(url(cluster, other, path)) as response:
             assert response.headers["Kv-Version"] == "1"
 
@@ -135,7 +135,7 @@ async def test_metrics_of_a_node_with_traffic() -> None:
         samples: dict[str, float] = {}
 
         async def at_rest() -> bool:
-            """Nothing waits: looked at again, as the nodes write a little of their own now and then."""
+            """Whether all queues are empty. Polled, because the nodes occasionally issue their own writes."""
             async with http.get(url(cluster, leader, "/metrics")) as response:
                 samples.update(_samples(await response.text()))
             families = ("kvstore_queue_depth{", "kvstore_raft_apply_lag_entries{")

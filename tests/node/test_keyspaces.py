@@ -1,6 +1,6 @@
-"""Keyspaces of whole nodes: created through any node, used at once, kept apart, there after a restart.
+"""Keyspaces on real nodes can be created through any node, are usable at once, are isolated, and survive restarts.
 
-Method: clients of two keyspaces, REST through other nodes than the one that created, nodes that are down meanwhile.
+Uses clients of two keyspaces, REST requests to nodes other than the creator, and nodes that are down during creation.
 """
 
 from __future__ import annotations
@@ -82,8 +82,10 @@ async def test_each_keyspace_has_a_replication_factor_of_its_own() -> None:
             await admin_of(cluster).placement.set_settings({"replication_factor/cache": 3})
 
             async def grown() -> bool:
-                """Until the others know that the change is over, the only replica that there was is still needed for
-                each decision, an election too."""
+                """Whether all replicas have left joint consensus.
+
+                Until then, every commit and election still needs the original replica.
+                """
                 (row,) = rows_of(cluster, "cache").values()
                 replicas = [node.host.core.replicas.get(row["id"]) for node in cluster.nodes.values()]
                 known = [one is not None and not one.raw.conf_state.voters_outgoing for one in replicas]
@@ -117,13 +119,13 @@ async def test_it_is_there_after_a_restart_of_all_and_split_and_named() -> None:
 
 
 async def test_a_founder_that_is_down_comes_later() -> None:
-    """The others are a majority; the one that was down gets its replica when it is back."""
+    """The other two nodes form a majority. The node that was down gets its replica when it returns."""
     async with LocalCluster(nodes=3) as cluster:
         await create(cluster, "first")
         driver = await cluster.leader(1)
         down = next(name for name in cluster.nodes if name != driver)
         await cluster.kill(down)
-        await create(cluster, "orders")  # gossip does not believe it dead yet: it is a founder
+        await create(cluster, "orders")  # gossip has not declared the node dead, so it gets an initial replica
         async with Client(cluster.endpoints, keyspace="orders") as orders:
             await orders.put("k", b"v", timeout=20)
         await cluster.start(down)
@@ -137,7 +139,7 @@ async def test_a_founder_that_is_down_comes_later() -> None:
 
 
 async def test_the_driver_notifies_founders_that_missed_the_request(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Who created it died behind the record."""
+    """Simulates a creator that dies right after writing the keyspace record."""
     async with LocalCluster(nodes=3) as cluster:
         await create(cluster, "first")
         leader = await cluster.leader(1)

@@ -1,4 +1,4 @@
-"""Nodes that found, join and are removed while the cluster serves; nodes without replicas; who is connected."""
+"""Tests bootstrap, joins and removals while the cluster serves, nodes without replicas, and peer connections."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ async def test_new_node_gets_replicas_where_some_are_missing() -> None:
             return all(len(one.voters) == 3 and not one.voters_outgoing for one in known)
 
         await cluster.until(everywhere)
-        await cluster.kill("n1")  # the first one is not needed any more
+        await cluster.kill("n1")  # the first node is no longer needed
         async with cluster.client() as later:
             assert await later.get(b"key-1999") == b"v" * 100
             await later.put(b"after", b"1")
@@ -39,7 +39,7 @@ async def test_new_node_gets_replicas_where_some_are_missing() -> None:
 
 
 async def _add_a_spare_one(cluster: LocalCluster, name: str) -> None:
-    """It gets nothing by itself, and may be given something."""
+    """Add a node with rebalancing disabled, and wait until the placement driver can place replicas on it."""
     await cluster.nodes["n1"].admin.placement.set_settings({"rebalance": False})
     await cluster.add(name)
 
@@ -54,7 +54,7 @@ async def _add_a_spare_one(cluster: LocalCluster, name: str) -> None:
 
 
 async def test_a_replica_that_is_taken_off_is_copied_first(cluster: LocalCluster) -> None:
-    """At no moment fewer than three hold the shard."""
+    """The shard never has fewer than three replicas."""
     await _add_a_spare_one(cluster, "n4")
     seen = set[frozenset[str]]()
 
@@ -86,8 +86,8 @@ async def test_a_replica_that_is_taken_off_is_copied_first(cluster: LocalCluster
 async def test_what_was_decided_about_other_replicas_is_decided_again(
     cluster: LocalCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """There was one too many, so this one could just go. Somebody has taken another one off since: two would be
-    left."""
+    """The driver found a surplus replica and allowed its removal without replacement. Another replica has since been
+    removed, so acting on that decision would leave only two."""
     await _add_a_spare_one(cluster, "n4")
     placement = cluster.nodes["n1"].admin.placement
     decide, decisions = placement.take_off, []
@@ -123,7 +123,7 @@ async def test_removed_node_is_replaced_by_a_spare_one(cluster: LocalCluster) ->
 
 
 async def test_removed_node_does_not_come_back(cluster: LocalCluster) -> None:
-    """Its disk may hold votes of a membership that is over: it is told to begin with an empty directory."""
+    """The node's disk may hold votes from an obsolete membership, so it must start over with an empty directory."""
     await _all_known(cluster)
     await cluster.kill("n2")
     await cluster.nodes["n1"].admin.remove_node("n2")
@@ -139,7 +139,7 @@ async def test_removed_node_does_not_come_back(cluster: LocalCluster) -> None:
 
 
 async def test_taken_name_is_refused(cluster: LocalCluster, caplog: pytest.LogCaptureFixture) -> None:
-    """A node with an empty directory and the name of a member that lives. Both sides say so."""
+    """A node with an empty directory uses the name of a live member. Both sides report the conflict."""
     await _all_known(cluster)
     with pytest.raises(StartRefused, match=r"DUPLICATE_NAME: .* belongs to another node"):
         await cluster.add("n1", folder="other")
@@ -149,7 +149,7 @@ async def test_taken_name_is_refused(cluster: LocalCluster, caplog: pytest.LogCa
 
 
 async def test_the_name_of_a_lost_node_is_free(cluster: LocalCluster) -> None:
-    """Its disk is gone, and it comes back with an empty one: nobody has to remove the old one by hand."""
+    """A node that lost its disk rejoins with an empty one, without a manual removal of the old member."""
     await _all_known(cluster)
     old = cluster.nodes["n3"].admin.status()["node_id"]
     await cluster.kill("n3")
@@ -175,8 +175,8 @@ async def test_the_name_of_a_lost_node_is_free(cluster: LocalCluster) -> None:
 
 
 async def test_a_name_is_not_refused_for_what_the_leader_has_yet_to_apply(monkeypatch: pytest.MonkeyPatch) -> None:
-    """All nodes were killed, right after one had taken the place of a removed one; it asks the first leader whether it
-    belongs there."""
+    """All nodes were killed right after a new node took over a removed node's name. The new node then registers with
+    the first leader, which has not applied the removal yet."""
     async with LocalCluster(nodes=1) as cluster:
         admin = cluster.nodes["n1"].admin
         await admin.join(name="n2", node_id="a" * 32, address="127.0.0.1:1", labels={})
@@ -201,7 +201,7 @@ async def test_a_name_is_not_refused_for_what_the_leader_has_yet_to_apply(monkey
 
 
 async def _states(cluster: LocalCluster, name: str) -> dict[str, str]:
-    """Of all members, as the node tells them."""
+    """Return the state of each member as reported by this node."""
     return {row["name"]: row["state"] for row in await cluster.nodes[name].admin.members()}
 
 
@@ -219,7 +219,7 @@ def _held(cluster: LocalCluster) -> dict[str, list[int]]:
 
 
 async def test_founders_without_a_replica_serve_like_all_others() -> None:
-    """Eight founders: five keep the cluster's records, three the data; each is asked for everything."""
+    """Of eight initial nodes, five hold the meta group and three the data shard. Each must serve every request."""
     async with LocalCluster(nodes=8, **QUICK) as cluster, aiohttp.ClientSession() as http:
         assert sorted(map(tuple, _held(cluster).values())) == [(1,)] * 5 + [(2,)] * 3
         await _all_alive(cluster)
@@ -235,12 +235,12 @@ async def test_founders_without_a_replica_serve_like_all_others() -> None:
         without = next(name for name, shards in _held(cluster).items() if shards == [1])
         async with http.get(url(cluster, without, "/v1/kv/default/n1")) as response:
             assert await response.read() == b"n1"
-        await asyncio.sleep(0.6)  # a round of repair: five voters are what the meta group should have
+        await asyncio.sleep(0.6)  # one repair round, which must leave the meta group at five voters
         assert sorted(map(tuple, _held(cluster).values())) == [(1,)] * 5 + [(2,)] * 3
 
 
 async def test_nodes_without_the_records_follow_the_meta_groups_leader() -> None:
-    """It dies; members are listed, and changed, through a node that has no replica of the meta group."""
+    """After the meta leader dies, members are listed and changed through a node without a meta group replica."""
     async with LocalCluster(nodes=6, **QUICK) as cluster:
         await _all_alive(cluster)
         asked = next(name for name, shards in _held(cluster).items() if META_SHARD not in shards)
@@ -255,7 +255,7 @@ async def test_nodes_without_the_records_follow_the_meta_groups_leader() -> None
 
 
 async def test_only_nodes_that_share_a_group_are_connected() -> None:
-    """A newcomer is connected with nobody until it gets a replica, and at once when it gets one."""
+    """A new node has no peer connections until it gets a replica, and then connects immediately."""
     async with LocalCluster(nodes=3, **QUICK) as cluster:
         leader = await cluster.leader(2)
         await cluster.add("n4")
@@ -272,7 +272,7 @@ async def test_only_nodes_that_share_a_group_are_connected() -> None:
 
 
 def _connected(cluster: LocalCluster, name: str) -> set[str]:
-    """Names of the nodes that it has a connection with."""
+    """Return the names of the nodes that this node is connected to."""
     transport = cluster.nodes[name].host._transport
     assert transport is not None
     ids = {one: other.admin.status()["node_id"] for one, other in cluster.nodes.items()}
@@ -311,7 +311,7 @@ async def test_a_removed_node_that_still_runs_ends_with_an_error() -> None:
 
 
 async def test_of_two_nodes_that_run_one_is_taken_out_when_it_is_drained() -> None:
-    """The other one alone would be no majority of any shard, and could never become one."""
+    """Without the drain, the remaining node would have no majority in any shard and could never regain one."""
     async with LocalCluster(nodes=2, **QUICK) as cluster, cluster.client() as kv:
         await _all_alive(cluster)
         await kv.put(b"k", b"v")
@@ -331,7 +331,7 @@ async def test_of_two_nodes_that_run_one_is_taken_out_when_it_is_drained() -> No
 
 
 async def test_of_two_nodes_with_one_shard_the_second_is_removed_when_the_first_is_replaced() -> None:
-    """Both are asked for at once. Either alone leaves the shard two of three voters, both together one."""
+    """Both removals are requested at once. Either alone leaves the shard two of three voters; both would leave one."""
     async with LocalCluster(nodes=5, **QUICK) as cluster, cluster.client() as kv:
         await _all_alive(cluster)
         await kv.put(b"k", b"v")
@@ -339,7 +339,7 @@ async def test_of_two_nodes_with_one_shard_the_second_is_removed_when_the_first_
         both = [name for name, shards in _held(cluster).items() if 2 in shards and name != driver][:2]
         admin = cluster.nodes[driver].admin
         answers = await asyncio.gather(*map(admin.remove_node, both), return_exceptions=True)
-        # Either may be the first that is done.
+        # Either removal may win the race.
         (first,) = (name for name, answer in zip(both, answers, strict=True) if isinstance(answer, dict))
         (second,) = (name for name, answer in zip(both, answers, strict=True) if isinstance(answer, Invalid))
         await _ended(cluster, first)
@@ -375,7 +375,7 @@ async def test_a_removal_waits_until_the_driver_knows_the_shards_of_the_node(mon
 
 
 async def _ended(cluster: LocalCluster, name: str) -> None:
-    """It was removed, and says so."""
+    """Wait for a removed node to fail with StartRefused, then kill it."""
     assert isinstance(await asyncio.wait_for(cluster.nodes[name].fatal, 10), StartRefused)
     await cluster.kill(name)
 
@@ -399,14 +399,14 @@ async def test_a_removal_that_comes_late_does_not_hit_the_next_of_that_name(clus
     await cluster.kill("n3")
     assert (await admin.remove_node("n3", former))["node_id"] == former
     await cluster.add("n3", folder="another")
-    assert await admin.remove_node("n3", former) == {"removed": "n3", "node_id": former}  # as it was said then
+    assert await admin.remove_node("n3", former) == {"removed": "n3", "node_id": former}  # same reply as before
     await _all_known(cluster)
     with pytest.raises(NotFound):
         await admin.remove_node("n9", "ab" * 16)
 
 
 async def test_a_bound_name_that_nobody_has_heard_of_is_dead() -> None:
-    """After a restart of the whole cluster one node is missing: what gossip knew of it was in memory only."""
+    """One node stays down after a full cluster restart. Gossip state is kept only in memory, so it has no entry."""
     async with LocalCluster(nodes=4, **QUICK) as cluster:
         await _all_alive(cluster)
         missing = next(name for name, shards in _held(cluster).items() if META_SHARD not in shards)
@@ -422,7 +422,7 @@ async def test_a_bound_name_that_nobody_has_heard_of_is_dead() -> None:
 
 
 async def test_a_node_without_the_records_is_found_by_the_others_after_a_restart_of_all(cluster: LocalCluster) -> None:
-    """It keeps no addresses, and those that it was told to join are gone; but who has the records knows it."""
+    """n4 stores no addresses and its join address is unreachable, but the nodes with the member records contact it."""
     await cluster.add("n4")
     await _all_known(cluster)
     assert META_SHARD not in _held(cluster)["n4"]

@@ -1,7 +1,7 @@
-"""Shards that merge under load, in real nodes: clients see no error, lose nothing, and scans stay whole and ordered.
+"""Merges shards of real nodes under load: clients see no errors or lost writes, and scans stay complete and ordered.
 
-Method: that of test_split: writers that count what was acknowledged, a reader that scans over and over; splits, and
-merges that undo them, asked for by REST at any node.
+As in test_split, writers record acknowledged writes while a reader scans repeatedly. Splits, and merges that undo them,
+are requested through the REST API of any node.
 """
 
 from __future__ import annotations
@@ -49,7 +49,7 @@ async def test_merges_under_load() -> None:
                     status, answer = await ask(http, cluster, names[len(routes) % 3], target.id, absorb=source.id)
                     if status == 200:
                         assert answer == {"shard": target.id, "absorbed": source.id}
-                    else:  # that node, or the client, had not heard of the last one yet
+                    else:  # the node or the client has not seen the previous merge yet
                         assert answer["code"] in ("CONFLICT", "NOT_FOUND", "UNAVAILABLE"), answer
                         await asyncio.sleep(0.05)
             scans = load.scans
@@ -85,13 +85,13 @@ async def test_what_is_refused_says_why(monkeypatch: pytest.MonkeyPatch) -> None
         assert "too many for a merge" in answer["detail"]
         status, answer = await ask(http, cluster, "n3", 2, absorb=child)
         assert status == 200, answer
-        # Asked again, as by somebody who got no answer: a node that has not heard of it says the same, the others no.
+        # Retry as if the reply was lost. A node that has not seen the merge replies the same; others report a conflict.
         status, answer = await ask(http, cluster, "n3", 2, absorb=child)
         assert answer == {"shard": 2, "absorbed": child} or answer["code"] == "CONFLICT", answer
 
 
 async def test_small_neighbours_are_merged_by_themselves_wherever_they_are() -> None:
-    """Four nodes, and shards that were scattered over them: they meet before they merge, and nobody is refused."""
+    """Shards scattered over four nodes are colocated before they merge, and no client request fails."""
     async with running(nodes=4) as (cluster, http), cluster.client() as client:
         load = Load(client)
         async with asyncio.TaskGroup() as group:

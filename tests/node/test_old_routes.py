@@ -1,7 +1,7 @@
-"""Clients whose routes are from long ago: one refusal for each old route that they use, and they are where they belong.
+"""A client with stale routes gets one rejection per stale route that it uses, and then reaches the right shard.
 
-Method: clients that hear of nothing but by the answers to their operations, each begun at another moment of a history
-of splits, merges and moves; a connector that shows what they send.
+The clients learn routes only from the replies to their operations. Each starts at a different point in a history of
+splits, merges and moves. A connector records what they send.
 """
 
 from __future__ import annotations
@@ -26,11 +26,11 @@ from tests.node.routes import agreed, replies
 
 CUTS = (b"f", b"m", b"t")
 KEYS = (b"a", *CUTS)
-"""One in each shard, in the end."""
+"""One key for each of the final shards."""
 
 
 class Shown(WebSocketConnector):
-    """Keeps what was sent over its connections."""
+    """Records the requests sent over its connections."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -56,32 +56,31 @@ class ShownConnection(WebSocketConnection):
 
 
 async def old_client(cluster: LocalCluster) -> tuple[Client, list[Request]]:
-    """One that knows the routes of this moment, and from now on hears only the answers to its operations. With what it
-    sends."""
+    """Return a client that has the current routes and gets updates only from replies, and the list of its requests."""
     connector = Shown()
     client = cluster.client(connector=connector, timeout=20.0)
     await client.open()
     await client.get_many(KEYS)
     assert client._dispatcher is not None
-    client._dispatcher._keeper.close()  # before it begins to listen
+    client._dispatcher._keeper.close()  # before it subscribes to route changes
     connector.sent.clear()
     return client, connector.sent
 
 
 async def moved_to(cluster: LocalCluster, name: str) -> bool:
-    """Whether the balance of replicas has given the new node some."""
+    """Whether rebalancing has moved replicas to the new node."""
     return len(cluster.nodes[name].host.core.replicas) > 1
 
 
 async def split(cluster: LocalCluster, shard: int, cut: bytes) -> int:
-    """The number of the right half."""
+    """Split the shard, wait for the routes to converge, and return the id of the right-hand shard."""
     answer = await cluster.nodes["n1"].admin.split(shard, cut)
     await cluster.until(lambda: agreed(cluster))
     return int(answer["child"])
 
 
 async def refusals(cluster: LocalCluster, shard: int, *, keyspace: int) -> list[Refused]:
-    """What each node says to who asks for the keys in that shard, in its first epoch."""
+    """Send every node a write and a read of KEYS for the shard's first epoch, and return the rejections."""
     puts = msgspec.Raw(ops.encode([ops.Put(0, key, b"never") for key in KEYS]))
     gets = msgspec.Raw(ops.encode([ops.Get(0, key) for key in KEYS]))
     write = Mutate(1, shard, 1, 1_000, b"", 0, 0, puts, keyspace)
@@ -118,7 +117,7 @@ async def test_old_routes_cost_one_refusal_each() -> None:
             assert [record and (record.value, record.version) for record in records] == [(b"%d" % written, written)] * 4
 
         starts = {b"", *CUTS}
-        for shard in (2, gone):  # whether a node leads it, follows, has no replica, or can't have one any more
+        for shard in (2, gone):  # nodes that lead the shard, follow it or lack a replica, and a merged-away shard
             for refused in await refusals(cluster, shard, keyspace=1):
                 assert {route.start for route in refused.routes} == starts
         for refused in await refusals(cluster, gone, keyspace=0):

@@ -1,7 +1,7 @@
-"""A leader that is cut off: it says so, and no request hangs on it.
+"""A partitioned leader reports that it is unavailable, and no request to it hangs.
 
-Method: production nodes whose transports are made to drop everything to and from one of them; connections stay open,
-so there is no evidence but silence.
+Uses production nodes patched to drop all Raft messages to and from one of them. Connections stay open, so only timeouts
+can detect the partition.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ from tests.node.serving import FAST, running, url
 
 
 def isolate(cluster: LocalCluster, name: str, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Nothing gets from or to it any more, until the patch is undone."""
+    """Drop all Raft messages to and from the node until the patch is undone."""
     hosts = {node.host: one for one, node in cluster.nodes.items()}
     own = cluster.nodes[name].admin.status()["node_id"]
     take = HostDriver.on_messages
@@ -32,11 +32,11 @@ def isolate(cluster: LocalCluster, name: str, monkeypatch: pytest.MonkeyPatch) -
             take(host, node, messages)
 
     monkeypatch.setattr(HostDriver, "on_messages", on_messages)
-    monkeypatch.setattr(LeaderHints, "receive", lambda *_: None)  # else it would hear of the new leader by gossip
+    monkeypatch.setattr(LeaderHints, "receive", lambda *_: None)  # or gossip would reveal the new leader
 
 
 async def _problem(request: Any) -> tuple[str, str]:
-    """(code, outcome) of an error's response."""
+    """Return (code, outcome) of an error response."""
     async with request as response:
         assert response.status >= 400, await response.text()
         problem = await response.json()
@@ -59,7 +59,7 @@ async def test_partitioned_leader_answers_within_the_deadline(monkeypatch: pytes
             assert response.status == 200
         isolate(cluster, leader, monkeypatch)
         write, read = await asyncio.gather(_problem(http.put(path, data=b"v")), _problem(http.get(path)))
-        assert write == ("TIMEOUT", "unknown")  # it was proposed: nobody here knows
+        assert write == ("TIMEOUT", "unknown")  # already proposed, so this node cannot know the outcome
         assert read == ("UNAVAILABLE", "failed")
         async with http.get(url(cluster, leader, "/readyz")) as response:
             assert response.status == 503
@@ -121,7 +121,7 @@ async def test_a_shard_without_a_leader_leaves_nodes_partially_ready(monkeypatch
 async def test_stopped_replica_is_reported_and_its_node_still_answers_for_the_shard(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    """A failed assertion while applying: the node stays, its other shard too, and the others take over."""
+    """An assertion fails during apply. The node and its other shard stay up, and the other replicas take over."""
     async with running() as (cluster, http):
         apply_writes, stopped = Applier._apply_writes, []
 
@@ -159,7 +159,7 @@ async def test_client_of_a_partitioned_leader_goes_on(monkeypatch: pytest.Monkey
 
 
 async def test_no_leadership_is_handed_to_who_does_not_answer(monkeypatch: pytest.MonkeyPatch) -> None:
-    """The shard would take no writes until the leader gives the transfer up, an election timeout later."""
+    """The shard would reject writes until the leader aborts the transfer, one election timeout later."""
     async with running() as (cluster, _):
         leader = await cluster.leader()
         silent = next(name for name in cluster.nodes if name != leader)

@@ -1,4 +1,4 @@
-"""The placement driver of whole nodes: a node joins, is drained, is lost; the driver's own node dies."""
+"""Tests the placement driver on real nodes: a node joins, is drained or is lost, and the driver's own node dies."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ from kvstore.transport.peer_link import WebSocketTransport
 
 @contextlib.asynccontextmanager
 async def load(kv: Client) -> AsyncIterator[list[KVError]]:
-    """Puts and reads all the time; the errors that callers saw."""
+    """Run puts and gets continuously, and yield the list of errors that clients see."""
     errors: list[KVError] = []
 
     async def work(number: int) -> None:
@@ -47,12 +47,12 @@ async def load(kv: Client) -> AsyncIterator[list[KVError]]:
 
 
 def admin_of(cluster: LocalCluster) -> Any:
-    """Of any node that runs; it finds the driver."""
+    """Return the placement API of any running node, which forwards requests to the driver."""
     return next(iter(cluster.nodes.values())).admin.placement
 
 
 def voters(cluster: LocalCluster, shard: int) -> set[str]:
-    """By name, as its leader has it; empty while it changes."""
+    """Return the names of the shard's voters according to its leader, or an empty set during a membership change."""
     for node in cluster.nodes.values():
         if node.host.leads(shard):
             (row,) = [row for row in node.admin.shards() if row["id"] == shard]
@@ -70,7 +70,7 @@ async def all_members(cluster: LocalCluster) -> None:
 
 
 async def test_reads_and_writes_need_no_driver() -> None:
-    """Three of five nodes die: the meta group has lost its majority, the data's shard one replica, its leader."""
+    """Three of five nodes die: the meta group loses its majority, and the data shard loses only its leader."""
     async with LocalCluster(nodes=5) as cluster, cluster.client(timeout=20.0) as kv:
 
         async def placed() -> bool:
@@ -88,7 +88,7 @@ async def test_reads_and_writes_need_no_driver() -> None:
                 await kv.put("count", b"%d" % number)
                 assert await kv.get("count") == b"%d" % number
         assert errors == []
-        for name in cluster.nodes:  # who comes only now finds its way, too
+        for name in cluster.nodes:  # a newly started client can also find the leader
             async with Client([cluster.address(name)], timeout=20.0) as late:
                 assert await late.get("count") == b"99"
         with pytest.raises(KVError):
@@ -96,7 +96,7 @@ async def test_reads_and_writes_need_no_driver() -> None:
 
 
 async def test_a_node_that_leads_thousands_of_shards_is_heard(cluster: LocalCluster) -> None:
-    """Else the driver takes it for one that leads nothing, and sends it more for ever."""
+    """If its large report were rejected, the driver would assume it leads nothing and keep moving leaders to it."""
     driver = await cluster.leader(META_SHARD)
     other = next(node for name, node in cluster.nodes.items() if name != driver)
     descriptor = cluster.nodes[driver].host.core.replicas[META_SHARD].leads
@@ -168,7 +168,7 @@ async def test_a_node_that_is_down_for_too_long_is_replaced(cluster: LocalCluste
 
 
 async def test_the_driver_dies_in_the_middle_of_a_drain(cluster: LocalCluster) -> None:
-    """The next one goes on: the desired state is in the meta group."""
+    """The next driver continues the drain, because the desired state is stored in the meta group."""
     for name in ("n4", "n5"):
         await cluster.add(name)
     await all_members(cluster)
@@ -189,7 +189,7 @@ async def test_the_driver_dies_in_the_middle_of_a_drain(cluster: LocalCluster) -
 
 
 async def test_the_next_driver_reports_what_operators_there_were(cluster: LocalCluster) -> None:
-    """With reason, steps and history, though its node is dead."""
+    """Each operator's reason, steps and history survive the death of the previous driver's node."""
     await cluster.add("n4")
     await all_members(cluster)
     await admin_of(cluster).set_settings({"rebalance": False})
@@ -274,7 +274,7 @@ async def test_settings_are_of_the_whole_cluster_and_survive(cluster: LocalClust
 
 
 async def test_data_that_grows_is_split_and_spread_over_a_node_that_joins(cluster: LocalCluster) -> None:
-    """Under load, which sees no error; and everything is there in the end."""
+    """Clients see no errors under load, and no data is lost."""
     await all_members(cluster)
     await admin_of(cluster).set_settings({"split_bytes": 1 << 20, "receiving_max": 8, "sending_max": 8})
     async with cluster.client(timeout=30) as kv, load(kv) as errors:
@@ -304,7 +304,7 @@ async def test_data_that_grows_is_split_and_spread_over_a_node_that_joins(cluste
 
 
 def led(cluster: LocalCluster) -> dict[int, str]:
-    """Shard -> the name of the node that leads it."""
+    """Map each shard to the name of its leader's node."""
     return {
         shard: name
         for name, node in cluster.nodes.items()
@@ -318,7 +318,7 @@ def spread_of(counts: Counter[str]) -> int:
 
 
 async def test_a_cluster_is_founded_with_a_time_after_which_a_node_is_dead() -> None:
-    """It becomes a setting, which overrules what nodes are started with later."""
+    """The initial value becomes a cluster setting, which overrides the value that nodes are later started with."""
     async with LocalCluster(nodes=3, dead_after_seconds=77) as cluster:
         await all_members(cluster)
 
@@ -333,7 +333,7 @@ async def test_a_cluster_is_founded_with_a_time_after_which_a_node_is_dead() -> 
         await admin_of(cluster).set_settings({"dead_after_seconds": None})
         await cluster.stop("n1")
         await cluster.start("n1")
-        await cluster.add("n4")  # it is answered where the founders are bound
+        await cluster.add("n4")  # handling a join runs the code that writes the initial settings
         assert await value() == 300
 
 

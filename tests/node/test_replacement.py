@@ -26,7 +26,7 @@ KEYS = {b"key-%03d" % number: b"value-%d" % number for number in range(100)}
 
 
 def voters(cluster: LocalCluster, shard: int) -> set[str]:
-    """As the leader sees them."""
+    """Return the shard's voters according to its leader."""
     leaders = [node.host.core.replicas[shard] for node in cluster.nodes.values() if node.host.leads(shard)]
     return voters_of(leaders[0] if leaders else None)
 
@@ -236,7 +236,7 @@ async def test_node_that_a_shard_needs_is_not_replaced(factor: int, reason: str)
         await lose(cluster, name)
         error = await refusal(cluster, name, f"shard 2 has {reason} on {name}")
         assert not isinstance(error, StartedTooEarly)
-        if factor == 1:  # a new placement driver has never heard of the shard
+        if factor == 1:  # a new placement driver has no report of the shard
             third = next(one for one in cluster.nodes if one != other)
             await cluster.nodes[other].admin.transfer(META_SHARD, third)
             await refusal(cluster, name, "a shard of keyspace default has no leader")

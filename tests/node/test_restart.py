@@ -1,6 +1,6 @@
-"""Nodes that stop, die and come back: acknowledged writes stay, and clients go on.
+"""When nodes stop, crash and restart, acknowledged writes survive and clients continue.
 
-Method: production nodes in this process (LMDB, fsync, HTTP), a client under load while nodes go away.
+Uses production nodes in this process (LMDB, fsync, HTTP) and a client that generates load while nodes go down.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ from tests.node.restart_load import Load
 
 
 async def test_rolling_restart_shows_clients_no_error(cluster: LocalCluster) -> None:
-    """SIGTERM's way: each node hands its leaderships over before it stops."""
+    """As on SIGTERM, each node transfers its leaderships before it stops."""
     async with cluster.client() as kv:
         load = Load(kv)
         for name in ("n1", "n2", "n3"):

@@ -1,5 +1,5 @@
-"""Routes on whole nodes: every node knows them and all members, waiting is answered by a change, and a client goes on
-when all the nodes that it was started with are gone."""
+"""Tests routes on real nodes: every node knows all routes and members, a change completes a long poll, and a client
+keeps working after all of its initial endpoints are gone."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ async def are_waiting(cluster: LocalCluster, *names: str) -> bool:
 
 
 async def test_every_node_knows_the_leader_and_all_members(cluster: LocalCluster) -> None:
-    """Also one that has no replica."""
+    """This includes a node without replicas."""
     await cluster.add("n4")
     names = sorted(cluster.nodes)
     async with aiohttp.ClientSession() as http:
@@ -51,7 +51,7 @@ async def test_every_node_knows_the_leader_and_all_members(cluster: LocalCluster
 
 
 async def test_a_new_leader_ends_the_waiting_on_every_node(cluster: LocalCluster) -> None:
-    """By Raft where there is a replica, and by gossip where there is none."""
+    """Nodes with a replica learn of the new leader through Raft, the others through gossip."""
     await cluster.add("n4")
     await _all_known(cluster)
     leader = await cluster.leader()
@@ -59,7 +59,7 @@ async def test_a_new_leader_ends_the_waiting_on_every_node(cluster: LocalCluster
     async with aiohttp.ClientSession() as http:
 
         async def wait_for(name: str) -> None:
-            """Until this node names the target as the leader."""
+            """Wait until this node reports the target as the leader."""
             address = cluster.address(name)
             answer = await get_routes(http, address)
             while [shard["leader"] for shard in answer["shards"]] != [target]:

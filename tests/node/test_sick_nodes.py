@@ -1,4 +1,4 @@
-"""Whole simulated nodes that are up but unwell: who leads, who serves, and what the cluster says about itself."""
+"""Tests leadership, serving and status reports when simulated nodes are up but unhealthy."""
 
 import asyncio
 import contextlib
@@ -85,7 +85,7 @@ async def test_a_transfer_is_refused_exactly_if_its_target_would_undo_it(nodes):
     await nodes.on("n1", lambda node: node.admin.placement.transfer(DEFAULT_SHARD, sick))  # the driver's step
     await until(lambda: nodes.leader() not in (sick, None), seconds=5)
 
-    for name in nodes.but(sick):  # nobody is better off
+    for name in nodes.but(sick):  # no node is healthier
         nodes[name].host.health._wrong_clock = lambda: "its clock is off too"
     await asyncio.sleep(3)
     await transfer(sick)
@@ -268,7 +268,7 @@ async def write_steadily(nodes, name):
 
 
 def slow_down_gradually(nodes, seconds, is_slow):
-    """As a queue fills. A sudden delay would look like silence."""
+    """Ramp up the output delay, as a filling queue would. A sudden delay would look like an unresponsive node."""
     began, now = asyncio.get_running_loop().time(), asyncio.get_running_loop().time
     nodes.delay_output(lambda name: min(seconds, (now() - began) / 2) if is_slow(name) else 0)
 
@@ -371,7 +371,7 @@ async def test_a_node_gets_no_leaders_before_the_driver_has_seen_it_return(nodes
     nodes.cluster.pause(victim)
     await asyncio.sleep(8)
     nodes.cluster.network.raft.partition([nodes.cluster.end_of(driver)], [end])
-    monkeypatch.setattr(HealthMonitor, "on_vitals", lambda *_: None)  # which would tell it of its probation
+    monkeypatch.setattr(HealthMonitor, "on_vitals", lambda *_: None)  # hides its probation from the node
     nodes.cluster.resume(victim)
     for _ in range(20):
         await asyncio.sleep(0.1)
@@ -515,6 +515,6 @@ async def test_a_freshly_partitioned_node_denies_no_keyspace(nodes, leads):
         await find("new")
     nodes.cut(alone, *nodes.but(alone))
     if leads:
-        await asyncio.sleep(1.05)  # before an election timeout, nobody else can create one
+        await asyncio.sleep(1.05)  # no other node can create one within an election timeout
     outcomes = await asyncio.gather(*(find("new") for _ in range(20)), return_exceptions=True)
     assert {type(outcome) for outcome in outcomes} == {Unavailable}

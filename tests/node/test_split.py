@@ -1,6 +1,6 @@
-"""Shards that split under load, in real nodes: clients see no error, lose nothing, and scans stay whole and ordered.
+"""Splits shards of real nodes under load: clients see no errors or lost writes, and scans stay complete and ordered.
 
-Method: writers that count what was acknowledged, a reader that scans over and over, and splits asked for by REST.
+Writers record acknowledged writes while a reader scans repeatedly. Splits are requested through the REST API.
 """
 
 from __future__ import annotations
@@ -48,7 +48,7 @@ async def test_splits_under_load() -> None:
         assert [one.end for one in routes[:-1]] == [one.start for one in routes[1:]]
         found = {item.key.decode(): int(item.value) async for item in client.scan()}
         assert found == load.written
-        # Asked again, as by somebody who got no answer: nothing happens.
+        # A retry, as after a lost reply, is a no-op.
         status, answer = await ask(http, cluster, names[0], 2, at=key_of(30))
         assert (status, answer["child"]) == (200, None)
         deleted = await client.delete_range(start=key_of(0), end=key_of(280))
@@ -97,8 +97,11 @@ async def test_children_survive_a_restart_of_all() -> None:
 
 
 async def test_nodes_killed_in_the_middle_of_splits() -> None:
-    """Each time another node dies within ms of a split, the shard's leader more often than not, and comes back. What a
-    client heard is there, each write once; the halves are led again, and are all of the keyspace."""
+    """A node, usually the shard's leader, is killed within milliseconds of each split and then restarted.
+
+    Every acknowledged write must be applied exactly once, and the resulting shards must have leaders and cover the
+    keyspace.
+    """
     rng = random.Random(4)
     async with running(flush_interval_ms=700) as (cluster, http), cluster.client(timeout=30.0) as client:
         load = Load(client)
@@ -131,7 +134,7 @@ async def test_nodes_killed_in_the_middle_of_splits() -> None:
 
 
 async def _ask_quietly(http: aiohttp.ClientSession, cluster: LocalCluster, name: str, shard: int, at: str) -> None:
-    with contextlib.suppress(aiohttp.ClientError):  # the node that is asked may be the one that dies
+    with contextlib.suppress(aiohttp.ClientError):  # the request may go to the node that is killed
         await ask(http, cluster, name, shard, at=at)
 
 
@@ -165,7 +168,7 @@ async def test_batch_by_rest_across_shards_is_committed() -> None:
 
 
 async def test_a_key_group_that_has_outgrown_a_shard_is_reported(monkeypatch: pytest.MonkeyPatch) -> None:
-    """With its name and size, by the leader, also after a restart."""
+    """The leader reports the group's name and size, also after a restart."""
     bytes_min = 100_000
     monkeypatch.setattr(large_groups, "KEY_GROUP_REPORTED_BYTES", bytes_min)
     async with running() as (cluster, _), cluster.client() as client:
@@ -187,7 +190,7 @@ async def test_a_key_group_that_has_outgrown_a_shard_is_reported(monkeypatch: py
 
 
 async def test_a_large_key_group_beside_other_keys_is_reported(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Where `split_bytes` is so high that they are not cut off; until the group has gone."""
+    """`split_bytes` is too high for the other keys to be split off. The report clears when the group is deleted."""
     monkeypatch.setattr(large_groups, "KEY_GROUP_REPORTED_BYTES", 100_000)
     monkeypatch.setattr(large_groups, "LOOK_SECONDS", 0.05)
     async with running() as (cluster, _), cluster.client() as client:
@@ -200,7 +203,7 @@ async def test_a_large_key_group_beside_other_keys_is_reported(monkeypatch: pyte
         await cluster.until(_holds(lambda: groups(cluster)))
         (reported,) = groups(cluster)
         assert reported["name"] == "{order-17}"
-        assert 100_000 <= reported["bytes"] < 125_000  # it may have been met while it grew
+        assert 100_000 <= reported["bytes"] < 125_000  # it may have been measured while still growing
         sizes = sorted(node.metrics.gauge("kvstore_key_group_bytes")["largest"] for node in cluster.nodes.values())
         assert sizes == [0, 0, reported["bytes"]]
         assert len(await client.routes()) == 1

@@ -1,6 +1,6 @@
-"""A shard that is too busy, in real nodes: split where its requests are, and not at all where that would not help.
+"""On real nodes, a hot shard is split where its requests concentrate, and is not split if that would not help.
 
-Method: callers whose keys are chosen, and a low `split_load`; the placement driver does the rest.
+Clients follow a chosen key distribution, and a low `split_load` makes the placement driver act.
 """
 
 from __future__ import annotations
@@ -16,14 +16,14 @@ from kvstore.testing import LocalCluster
 from tests.node.serving import running
 
 KEYS = 300
-BUSY = 285  # from here on
+BUSY = 285  # first key of the hot range
 CALLERS = 8
 NEVER = 1_000_000_000
 
 
 @contextlib.asynccontextmanager
 async def load(client: Client, choose: Callable[[], int]) -> AsyncIterator[None]:
-    """Reads and writes of keys chosen so, all the while."""
+    """Continuously read and write the keys that `choose` selects."""
 
     async def call() -> None:
         while True:
@@ -42,7 +42,7 @@ async def load(client: Client, choose: Callable[[], int]) -> AsyncIterator[None]
 
 
 async def decided(cluster: LocalCluster) -> dict[str, Any]:
-    """The first split by load, once it has ended; no other one begins."""
+    """Wait for the first load-based split to end, disable further ones, and return its operator."""
     placement = cluster.nodes["n1"].admin.placement
     await placement.set_settings({"split_load": 30, "merge_bytes": 0})
     found: list[dict[str, Any]] = []

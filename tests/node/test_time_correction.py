@@ -203,7 +203,7 @@ async def test_workflows_keep_real_time(nodes):
         assert 60 <= asyncio.get_running_loop().time() - began < 65 + LAG_MS_MAX / 1_000
         assert first.timestamp() == pytest.approx(wrong_ms / 1_000, abs=1)  # as before the replay
 
-        async with client(nodes) as new:  # which has not heard from a node yet
+        async with client(nodes) as new:  # has had no reply from a node yet
             await Workflows(new).start(nap, id="after")
         began = real_ms(nodes) / 1_000
         times = await runs.result("after", 100, type=list[datetime])

@@ -63,7 +63,7 @@ with ThreadedCluster(nodes=1) as cluster, cluster.sync_client() as kv, kv.watch(
 class Installed:
     wheel: Path
     bins: Path
-    """bin/ of a virtual environment in which only the wheel is, with its dependencies."""
+    """bin/ of a virtual environment that contains only the wheel and its dependencies."""
 
 
 @pytest.fixture(scope="module")

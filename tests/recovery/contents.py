@@ -19,7 +19,7 @@ async def look_at(path: Path) -> NodeSurvey:
 
 
 async def fill(cluster: LocalCluster, client: Client) -> dict[bytes, bytes]:
-    """Some keys, in two shards; every node has flushed all of them."""
+    """Write keys to two shards and wait until every node has flushed them."""
     data = {b"%03d" % number: b"v%d" % number for number in range(KEYS)}
     await client.put_many(data)
     await cluster.nodes["n1"].admin.split(2, b"030")
@@ -29,7 +29,7 @@ async def fill(cluster: LocalCluster, client: Client) -> dict[bytes, bytes]:
         routes = await client.routes()
         for one in cluster.nodes.values():
             for route in routes:
-                (await one.admin.backups.open(route.id, route.start, b"")).close()  # it has waited for a flush
+                (await one.admin.backups.open(route.id, route.start, b"")).close()  # open() waits for a flush
         return len(routes) == 2
 
     await cluster.until(_with(applied_and_flushed))

@@ -48,7 +48,7 @@ def image(group: int) -> ShardImage:
 
 
 def entries(*data: bytes | None) -> list[Entry]:
-    """Behind the applied index, in term 3; None = a change of the members."""
+    """Build term-3 entries that follow the applied index. None stands for a membership change."""
     return [
         Entry(
             3,
@@ -61,8 +61,10 @@ def entries(*data: bytes | None) -> list[Entry]:
 
 
 async def make(path: Path, tail: Sequence[Entry], *, commit: int = APPLIED, damaged_at: int = 0, last: int = 0) -> None:
-    """A directory of a node with replica 1 of the shards 1 and 2; `tail` is the second one's. `last`: its log ends
-    there, before the flushed state."""
+    """Create a node directory with replica 1 of shards 1 and 2.
+
+    `tail` is appended to shard 2's log. If `last` is set, that log ends at this index, before the flushed state.
+    """
     loop = asyncio.get_running_loop()
     failed: list[BaseException] = []
     directory = DataDirectory.open(path, map_bytes=1 << 26)
@@ -100,7 +102,7 @@ def second(node: StoppedNode) -> ReplicaSurvey:
 
 
 async def recover(path: Path) -> tuple[RecoveryPlan, ReplicaSurvey]:
-    """Both steps; what is there afterwards."""
+    """Plan and carry out a recovery. Return the plan and the resulting survey of shard 2."""
     async with stopped_node(path) as node:
         plan = make_plan([survey(node)], new_cluster=NEW)
     for _ in range(2):
@@ -136,7 +138,7 @@ async def test_a_change_that_nobody_may_have_known_committed_is_left_out(tmp_pat
 
 
 async def test_cut_off_between_the_log_and_the_state(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """The log is shorter then than when it was surveyed."""
+    """On the retry, the log is shorter than it was when surveyed."""
     await make(tmp_path, entries(WRITE, SPLIT, WRITE, WRITE), commit=11)
 
     def killed(image: ShardImage, replica_id: int, node: str) -> ShardImage:
@@ -156,7 +158,7 @@ async def test_cut_off_between_the_log_and_the_state(tmp_path: Path, monkeypatch
 
 
 async def test_a_plan_is_not_carried_out_again_once_the_node_has_run(tmp_path: Path) -> None:
-    """What it has committed since, a new member and writes behind it, would be cut off."""
+    """Reapplying the plan would truncate entries committed since: a new member and the writes after it."""
     await make(tmp_path, entries(WRITE))
     plan, _ = await recover(tmp_path)
     async with stopped_node(tmp_path) as node:
@@ -171,7 +173,7 @@ async def test_a_plan_is_not_carried_out_again_once_the_node_has_run(tmp_path: P
 
 
 async def test_the_id_of_a_shard_that_has_gone_is_taken(tmp_path: Path) -> None:
-    """Its tombstone would keep a new shard of that id away, and delete what is in its range."""
+    """Its tombstone would block a new shard with that id and delete the data in its range."""
     await make(tmp_path, ())
     async with stopped_node(tmp_path) as node:
         assert survey(node).next_id == 3
@@ -189,7 +191,7 @@ async def test_a_log_with_losses(tmp_path: Path) -> None:
 
 
 async def test_a_log_that_ends_before_the_state(tmp_path: Path) -> None:
-    """As a kill between a snapshot's last transaction and the log's reset leaves it."""
+    """A crash between a snapshot's last transaction and the log reset leaves this state."""
     await make(tmp_path, (), last=4)
     plan, found = await recover(tmp_path)
     assert (plan.shards[1].last_index, plan.shards[1].unsure, plan.shards[1].cut) == (APPLIED, 0, 0)

@@ -36,7 +36,7 @@ async def test_one_of_three_goes_on_and_is_filled_up_again(tmp_path: Path) -> No
         assert found.keyspaces == {"default": 1}
         async with stopped_node(tmp_path / "n1") as node:
             assert len(await carry_out(node, plan)) == 3
-        async with stopped_node(tmp_path / "n1") as node:  # cut off, and done again
+        async with stopped_node(tmp_path / "n1") as node:  # repeat, as after an interruption
             await carry_out(node, plan)
 
         await cluster.start("n1")
@@ -74,7 +74,7 @@ def _leads_something(cluster: LocalCluster, names: tuple[str, ...]) -> Callable[
 
 
 async def test_what_is_dropped_goes_when_the_node_starts(tmp_path: Path) -> None:
-    """Two survivors, as of five: one goes on, and fills the other one again."""
+    """With two survivors, as if out of five, one keeps its replicas and replicates them to the other again."""
     async with LocalCluster(3, data=tmp_path, flush_interval_ms=500) as cluster, cluster.client() as client:
         data = await fill(cluster, client)
         for name in ("n3", "n2", "n1"):
@@ -94,7 +94,7 @@ async def test_what_is_dropped_goes_when_the_node_starts(tmp_path: Path) -> None
 
 
 async def test_no_id_is_given_out_again(tmp_path: Path) -> None:
-    """The cluster's records go on from a copy that has heard neither of the last split nor of the last keyspace."""
+    """The meta group recovers from a replica that missed both the last split and the last keyspace creation."""
     async with LocalCluster(3, data=tmp_path, flush_interval_ms=500) as cluster, cluster.client() as client:
         assert (await create(cluster, "orders"))["number"] == 2
         await fill(cluster, client)
@@ -113,7 +113,7 @@ async def test_no_id_is_given_out_again(tmp_path: Path) -> None:
 
 
 async def _forget(node: StoppedNode, *keys: bytes) -> None:
-    """Make the cluster's records here those of before these were written."""
+    """Delete these keys from the node's meta group state, as if they had never been written."""
     start, end = keyspace_range(SYSTEM_KEYSPACE)
     for key in keys:
         assert node.state.get(start + key) is not None
@@ -126,7 +126,7 @@ async def _forget(node: StoppedNode, *keys: bytes) -> None:
 
 
 async def test_a_shard_that_was_frozen_to_be_merged(tmp_path: Path) -> None:
-    """The merge is called off, or done, by whoever leads it then: nobody waits for ever."""
+    """The new leader aborts or completes the merge, so requests do not block forever."""
     async with LocalCluster(3, data=tmp_path, flush_interval_ms=500) as cluster, cluster.client() as client:
         data = await fill(cluster, client)
         for name in ("n2", "n3", "n1"):
@@ -216,7 +216,7 @@ async def test_the_commands(tmp_path: Path) -> None:
         assert (code, out.count(b"recovers from n1 alone")) == (0, 3)
         assert "nothing was changed" in err
         assert (await look_at(directory)).cluster == found["cluster"]
-        code, _, err = await end_of(await start([], *apply))  # nobody answers the question
+        code, _, err = await end_of(await start([], *apply))  # the confirmation prompt gets no answer
         assert code != 0
         assert (await look_at(directory)).cluster == found["cluster"]
         code, out, err = await end_of(await start([], *apply, "--yes"))

@@ -63,7 +63,7 @@ def test_one_of_three_goes_on_alone() -> None:
 
 
 def test_ids_begin_above_what_any_survivor_has_seen() -> None:
-    """The records may go on from one that has seen less."""
+    """The meta group may recover from a survivor that has seen fewer ids."""
     one, two = node(1, replica(1, 1), replica(2, 1), next_id=8), node(2, replica(1, 2), replica(2, 2), next_id=9)
     for surveys in ((one, two), (two, one)):
         assert make_plan(surveys, new_cluster="new").next_id == 9 + ID_STEP
@@ -75,7 +75,7 @@ def test_two_of_three_are_a_majority() -> None:
 
 
 def test_a_majority_of_members_that_may_have_changed_since() -> None:
-    """Of the members that it has now, most may be lost."""
+    """A majority of the shard's current members may have been lost."""
     changed = replica(2, 1, applied=39, reshaped_at=40)
     text = reasons(node(1, replica(1, 1), changed), node(2, replica(1, 2), replica(2, 2, applied=39)))
     assert "shard 2 on n1: a membership change, split or merge at index 40 is committed but not flushed" in text
@@ -109,7 +109,7 @@ FIVE = ((1, 2, 3, 4, 5), (), (), (), False)
 @pytest.mark.parametrize(
     ("first", "second", "keeper"),
     [
-        ({"last": 50, "term": 5}, {"last": 60, "term": 4}, "id1"),  # Raft's order: the term goes before the length
+        ({"last": 50, "term": 5}, {"last": 60, "term": 4}, "id1"),  # as in Raft, the term outranks the log length
         ({"last": 50, "term": 5}, {"last": 51, "term": 5}, "id2"),
         ({"last": 50, "term": 5}, {"last": 90, "term": 9, "damaged": True}, "id1"),
         ({"last": 50, "term": 5}, {"last": 90, "term": 9, "usable": False, "why": "x"}, "id1"),

@@ -19,7 +19,7 @@ NodeRow = dict[str, Any]
 
 
 async def replace_program(cluster: ProcessCluster, name: str, program: dict[str, str], *, kill=False) -> None:
-    """As an operator does it: stop, start, wait for /readyz."""
+    """Restart the node on another program version as an administrator would: stop, start, wait for /readyz."""
     if kill:
         await cluster.kill(name)
     else:
@@ -45,7 +45,7 @@ async def led_by(cluster: ProcessCluster, name: str, shard: int) -> None:
 
 
 async def risen(cluster: ProcessCluster, version=__version__) -> bool:
-    """Whether all nodes know that all of them can do everything."""
+    """Whether every node reports `version` as the cluster version."""
     rows = [await cluster.get(name, "/v1/status") for name in cluster.nodes]
     return all(row is not None and row["cluster_version"] == version for row in rows)
 

@@ -21,19 +21,21 @@ from kvstore.testing.process_cluster import POLL_SECONDS, START_SECONDS_MAX, Pro
 from tests.upgrade.clusters import check_protected, led_by, replace_program, risen, status
 from tests.upgrade.programs import FORMAT_2, RELEASE_0_1, RELEASE_0_2, program_of
 
-CLIENT_SECONDS = 5.0  # a client's default deadline: whatever takes longer would have failed
+CLIENT_SECONDS = 5.0  # the client's default deadline: a slower request would have failed
 
 
 async def create_keyspace(cluster: ProcessCluster, through: str) -> tuple[int, str]:
-    """HTTP's status, and what is said."""
+    """Request a new keyspace and return the HTTP status and response body."""
     url = f"http://{cluster[through].address}/v1/keyspaces/later"
     async with aiohttp.ClientSession() as http, http.put(url, json={}) as response:
         return response.status, await response.text()
 
 
 async def restore(cluster: ProcessCluster, through: str, timeout_ms=2_000) -> tuple[int, str]:
-    """Of nothing, which leaves an entry in the log that 0.1 cannot read. A shard that has just been split or merged
-    answers 409, STALE_ROUTE: nothing was done, and whoever restores asks again by the new route, as `kvctl` does."""
+    """Restore an empty batch, which writes a log entry that 0.1 cannot read.
+
+    A shard that was just split or merged returns 409 STALE_ROUTE without applying anything, so retry as `kvctl` does.
+    """
     url = f"http://{cluster[through].address}/v1/restore/default?timeout_ms={timeout_ms}"
     body = msgspec.msgpack.encode((b"", 1, []))
     async with aiohttp.ClientSession() as http, asyncio.timeout(START_SECONDS_MAX):
@@ -58,16 +60,16 @@ async def test_a_cluster_is_upgraded_node_by_node_under_load(tmp_path: Path) -> 
         await replace_program(cluster, "n2", {})
         mixed = await status(cluster, "n2")
         assert (mixed["version"], mixed["cluster_version"]) == (__version__, OLDEST)
-        for meta_leader in ("n3", "n2"):  # of the older program, which takes the newer ones' reports, and of the newer
+        for meta_leader in ("n3", "n2"):  # an old-version leader, which gets reports from newer nodes, then a new one
             await led_by(cluster, meta_leader, 1)
             await led_by(cluster, "n2", 2)
             code, said = await restore(cluster, "n2")
             assert (code, SINCE[Feature.RESTORE] in said) == (503, True), said
-        await replace_program(cluster, "n1", old)  # there is a way back until the last one is done
+        await replace_program(cluster, "n1", old)  # rollback is possible until the last node is upgraded
         assert (await status(cluster, "n1"))["version"] == OLDEST
         await replace_program(cluster, "n1", {})
         code, said = await create_keyspace(cluster, "n1")
-        assert code in (400, 503), said  # by the older leader, which knows no keyspaces, or by a newer one
+        assert code in (400, 503), said  # 400 from an old leader, which has no keyspaces, or 503 from a new one
         await replace_program(cluster, "n3", {})
 
         waited = await until(lambda: risen(cluster))

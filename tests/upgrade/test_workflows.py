@@ -54,7 +54,7 @@ async def test_runs_keep_their_results_or_pause(tmp_path):
         async def new(command, *batches):
             return await workflow_program.perform(kv, command, batches)
 
-        # The letters say who starts a run, who executes its first half, and who executes the second.
+        # The letters name the version (old or new) that starts a run, executes its first half, and the second.
         await old("start", "ooo", "oon")
         await new("start", "non")
         await old("work", "ooo", "oon", "non")
