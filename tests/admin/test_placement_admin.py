@@ -71,7 +71,7 @@ async def test_the_answer_to_a_step_reports_the_shards_load() -> None:
 
 
 @simulated
-async def test_a_removal_waits_for_a_driver_that_has_just_begun_but_not_for_who_has_died() -> None:
+async def test_a_removal_waits_for_a_new_driver_but_not_for_a_dead_node() -> None:
     """Gossip considers the previous meta leader alive for a few more seconds, so the new driver waits for it."""
     async with World(nodes=3) as world:
         await world.until(lambda: any(one.host.leads(META_SHARD) for one in world.founders))

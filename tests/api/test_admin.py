@@ -71,7 +71,7 @@ async def test_a_wait_needs_a_version_and_has_a_bound(api: Served) -> None:
     assert (await api.problem("GET", "/v1/routes?version=3&wait_ms=5"))["code"] == "OVERLOADED"
 
 
-async def test_a_stopping_node_answers_who_waits_for_routes(start: Serve) -> None:
+async def test_a_stopping_node_answers_long_polls_for_routes(start: Serve) -> None:
     api: Served = await start()
     api.router.wait_seconds_max = 30.0
     api.router.watched.clear()

@@ -50,7 +50,7 @@ async def test_a_part_of_it_and_nothing(api: Served) -> None:
 
 
 @pytest.mark.parametrize("error", [DamagedRecord("damaged"), SnapshotLost("the map has grown"), TimeoutError()])
-async def test_a_stream_that_can_not_go_on_says_why(api: Served, error: Exception) -> None:
+async def test_a_stream_that_can_not_continue_says_why(api: Served, error: Exception) -> None:
     api.admin.backups.fail = error
     response, body = await api.call("GET", PATH)
     assert response.status == 200

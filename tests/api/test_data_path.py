@@ -167,7 +167,7 @@ def again(times: int, code: Code) -> Callable[[Mutate | Read], Refused | None]:
         (Code.TIMEOUT, "GET", (), 404),
     ],
 )
-async def test_what_is_not_settled_here_goes_on(
+async def test_what_is_not_settled_here_continues(
     api: Served, code: Code, method: str, fields: tuple[str, ...], status: int
 ) -> None:
     api.router.refuse = again(1, code)

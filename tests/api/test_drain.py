@@ -62,7 +62,7 @@ async def get(api: Served, url: str) -> tuple[int, bytes]:
 
 
 @pytest.mark.usefixtures("no_drain_timeout")
-async def test_one_who_only_looks_on_is_asked_to_leave(api: Served) -> None:
+async def test_an_event_stream_is_ended(api: Served) -> None:
     async with api.http.get(f"http://127.0.0.1:{api.port}/v1/events") as events:
         await events.content.readany()
         async with asyncio.timeout(30):

@@ -137,7 +137,7 @@ async def test_who_comes_later_gets_a_map_of_now(api: Served, monkeypatch: pytes
 
 
 @pytest.mark.usefixtures("quick")
-async def test_events_are_reported_once_and_kept_for_who_comes_later(api: Served) -> None:
+async def test_events_are_reported_once_and_kept_for_later_subscribers(api: Served) -> None:
     def event(number: int) -> Event:
         return Event(number=number, at_ms=5, kind=Kind.LEADER, level=Level.INFO, text="t", node="", shards=[2], count=1)
 
@@ -159,7 +159,7 @@ async def test_events_are_reported_once_and_kept_for_who_comes_later(api: Served
 
 
 @pytest.mark.usefixtures("quick")
-async def test_nothing_is_asked_unless_somebody_looks(api: Served) -> None:
+async def test_nothing_is_polled_without_a_subscriber(api: Served) -> None:
     observation = api.admin.observation
     assert observation.asked == 0
     async with looking(api) as stream:
@@ -174,7 +174,7 @@ async def test_nothing_is_asked_unless_somebody_looks(api: Served) -> None:
 
 
 @pytest.mark.usefixtures("quick")
-async def test_without_the_driver_the_page_goes_on(api: Served) -> None:
+async def test_without_the_driver_the_page_continues(api: Served) -> None:
     api.admin.observation.fail = Unavailable("no leader of shard 1 is known")
     async with looking(api) as stream:
         beat = await stream.next("beat")

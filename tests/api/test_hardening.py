@@ -246,7 +246,7 @@ async def test_a_reader_that_stops_is_cut_off(start: Serve) -> None:
     writer.transport.abort()
 
 
-async def test_a_slow_reader_may_go_on(start: Serve) -> None:
+async def test_a_slow_reader_may_continue(start: Serve) -> None:
     """The client reads 0.8 MB/s, so its kernel reopens the TCP window about every 0.1 s."""
     api: Served = await start(stall_seconds=0.3)
     api.router.state.data[b"big"] = Found(bytes(1 << 20), 1, 1, 1)

@@ -77,7 +77,7 @@ async def test_a_split_in_progress_loses_no_key(start: Serve) -> None:
     assert await scan_all(api, "reverse=true") == ["c", "b", "a"]
 
 
-async def test_delete_range_goes_on_with_its_cursor(api: Served) -> None:
+async def test_delete_range_continues_with_its_cursor(api: Served) -> None:
     await fill(api, "a1", "a2", "a3", "b")
     _, body = await api.call("DELETE", "/v1/kv/default?prefix=a&limit=2")
     first = json.loads(body)

@@ -81,7 +81,7 @@ def test_a_refusal_keeps_its_code_and_routes() -> None:
     assert wire.metrics.stream_requests == {("mutate", "NOT_LEADER"): 1}
 
 
-def test_malformed_operations_are_refused_and_the_stream_goes_on() -> None:
+def test_malformed_operations_are_refused_and_the_stream_continues() -> None:
     wire = Wire()
     wire.send(Mutate(1, 2, 1, 1_000, b"", 0, 0, msgspec.Raw(b"\xc0")))
     assert wire.one(Refused).code == Code.INVALID
@@ -130,7 +130,7 @@ def test_the_first_frame_must_be_a_hello_of_this_protocol(first: Request) -> Non
     assert not wire.router.frames
 
 
-def test_reading_stops_at_the_limit_of_requests_and_goes_on_after_answers() -> None:
+def test_reading_stops_at_the_limit_of_requests_and_continues_after_answers() -> None:
     wire = Wire()
     wire.router.hold = True
     wire.send(*[put(i) for i in range(CLIENT_FRAMES_MAX - 1)])
@@ -330,7 +330,7 @@ def test_a_connection_waits_once() -> None:
     assert routes_of(wire) == [(2, 3, 0, False)]
 
 
-def test_a_stopping_node_answers_who_waits_and_leaves() -> None:
+def test_a_stopping_node_answers_waiting_callers_and_leaves() -> None:
     wire = Wire()
     wire.send(GetRoutes(1, 3, 50))
     wire.session.drain()

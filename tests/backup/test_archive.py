@@ -62,7 +62,7 @@ def problems(path: Path) -> list[str]:
     return verify(open_backup(path))[1]
 
 
-def test_killed_at_any_change_it_is_whole_or_goes_on(tmp_path: Path) -> None:
+def test_killed_at_any_change_it_is_whole_or_continues(tmp_path: Path) -> None:
     subprocess.run([sys.executable, "-c", KILLED_MORE_AND_MORE_LATE, tmp_path], cwd=ROOT, check=True)
     *killed, ended = sorted(tmp_path.iterdir(), key=lambda folder: int(folder.name))
     assert [one.name for one in ended.iterdir()] == ["monday.tar"]

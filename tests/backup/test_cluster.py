@@ -298,7 +298,7 @@ async def test_revisions_that_clients_remember_never_stand_for_something_else(tm
 
 
 @pytest.mark.parametrize(("name", "taken_in"), [("backup", "backup"), ("backup.tar", "backup.tar.part")])
-async def test_killed_in_the_middle_it_goes_on(tmp_path: Path, name: str, taken_in: str) -> None:
+async def test_killed_in_the_middle_it_continues(tmp_path: Path, name: str, taken_in: str) -> None:
     path, folder = tmp_path / name, tmp_path / taken_in
     async with LocalCluster(1) as cluster, cluster.client() as client:
         rng = random.Random(9)

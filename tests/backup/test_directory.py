@@ -27,7 +27,7 @@ from tests.backup.pieces import (
 DATA = {b"a": Record(b"1", 1, 1, 1)}
 
 
-def test_it_goes_on_from_what_is_whole(tmp_path: Path) -> None:
+def test_it_continues_from_what_is_whole(tmp_path: Path) -> None:
     for number, (low, high) in enumerate([(b"", b"c"), (b"c", b"f"), (b"b", b"d"), (b"f", b"")], 1):
         write_piece(tmp_path / f"piece-{number:06}.kvb", header(low, high), DATA if not low else {})
     (tmp_path / "piece-000002.kvb").write_bytes(b"cut")

@@ -233,7 +233,7 @@ def test_top_shows_where_the_load_is_and_how_it_was() -> None:
     assert [cell.split()[1:] for cell in bar.split("▕")[:4]] == [[], ["▁" * 15], ["▂" * 15], ["▆" * 15]]
 
 
-def test_the_past_goes_on_with_each_beat_and_from_another_node() -> None:
+def test_the_past_continues_with_each_beat_and_from_another_node() -> None:
     point = {"reads": 1.0, "writes": 1.0, "p50_ms": 1.0, "p99_ms": 1.0}
     observed, series = observe(SampleCluster()), []
     beat, feed = {**observed.beat, **point}, Feed("http://n2", series)

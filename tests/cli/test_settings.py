@@ -182,7 +182,7 @@ def test_mistakes_are_refused_in_one_line_that_names_their_source(
     assert "\n" not in str(caught.value)
 
 
-def test_a_value_that_is_overruled_is_not_looked_at(tmp_path: Path) -> None:
+def test_a_value_that_is_overruled_is_not_examined(tmp_path: Path) -> None:
     assert settings(tmp_path, flags=BASE, toml='name = ""').config.name == "n1"
 
 

@@ -194,7 +194,7 @@ async def test_a_node_that_hangs_while_it_starts_or_stops_is_restarted(tmp_path,
 
 
 @simulated
-async def test_a_slow_start_goes_on(tmp_path):
+async def test_a_slow_start_continues(tmp_path):
     replaying, migrating, joining = nodes = [FakeNode(tmp_path / name) for name in "abc"]
     looks = count()
     replaying.activity, migrating.activity = lambda: (True, 0), lambda: (False, next(looks) // (HUNG_START_LOOKS - 2))

@@ -224,7 +224,7 @@ class Number:
 
 
 @simulated
-async def test_whatever_stands_for_bytes_a_number_or_for_ever_is_taken() -> None:
+async def test_whatever_stands_for_bytes_a_number_or_forever_is_taken() -> None:
     one: Any = Number()
     async with client_of(Cluster()) as kv:
         async with asyncio.timeout(60):

@@ -229,7 +229,7 @@ async def test_an_answer_that_does_not_come_is_not_waited_for() -> None:
 
 
 @simulated
-async def test_batches_that_never_cease_do_not_hold_an_operation_for_ever() -> None:
+async def test_batches_that_never_cease_do_not_hold_an_operation_forever() -> None:
     """Atomic batches are sent immediately, so this shard always has a frame in flight."""
     cluster = slow_cluster()
     async with client_of(cluster) as kv:

@@ -195,7 +195,7 @@ async def test_a_member_without_replicas_that_failed_once_is_not_forgotten() -> 
 
 
 @simulated
-async def test_closing_does_not_wait_for_who_waits() -> None:
+async def test_closing_does_not_wait_for_waiting_callers() -> None:
     loop = asyncio.get_running_loop()
     cluster = Cluster()
     async with client_of(cluster) as kv:

@@ -105,7 +105,7 @@ async def test_batches_back_off_together_and_keep_the_node_busy():
 
 
 @simulated
-async def test_a_node_that_sheds_everything_gets_one_frame_per_pause_and_plain_calls_go_on():
+async def test_a_node_that_sheds_everything_gets_one_frame_per_pause_and_plain_calls_continue():
     cluster = Cluster()
     cluster.script = lambda node, frame: Refuse(Code.OVERLOADED) if len(frame.operations) > KIB else None
     async with client_of(cluster, timeout=20) as kv:

@@ -22,7 +22,7 @@ ELECTION_MS = 120_000
 
 
 @pytest.mark.parametrize("kills", [1, pytest.param(4, marks=pytest.mark.slow)])
-async def test_writes_go_on_soon_after_the_leader_was_killed(tmp_path: Path, kills: int) -> None:
+async def test_writes_continue_soon_after_the_leader_was_killed(tmp_path: Path, kills: int) -> None:
     """Closed connections trigger the election."""
     cluster = ProcessCluster(tmp_path, flags=["--election-ms", str(ELECTION_MS)])
     async with cluster, cluster.client() as kv, Load(kv, pause=0.01) as load:

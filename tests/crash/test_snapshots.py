@@ -113,7 +113,7 @@ async def _check_on(cluster: LocalCluster, name: str, kv: Client) -> None:
     assert await cluster.leader() == name
 
 
-async def test_follower_far_behind_catches_up_while_writes_go_on(cluster: LocalCluster) -> None:
+async def test_follower_far_behind_catches_up_while_writes_continue(cluster: LocalCluster) -> None:
     async with cluster.client() as kv:
         behind = await _leave_behind(cluster, kv)
         async with Load(kv, pause=0.01) as load:

@@ -114,7 +114,7 @@ def test_previous_values_include_a_write_that_came_after_the_size_check(etcd, pr
 
 
 @pytest.mark.slow
-def test_it_completes_across_a_leader_change_and_a_restart_while_renewals_go_on(monkeypatch):
+def test_it_completes_across_a_leader_change_and_a_restart_while_renewals_continue(monkeypatch):
     original, allowed = maintainer.Maintainer.continue_delete, [3]
 
     def continue_some(self, state):

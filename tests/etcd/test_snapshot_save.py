@@ -67,7 +67,7 @@ def fill(client, megabytes):
 
 
 @needs_etcd
-def test_etcd_serves_the_same_keys_and_leases_and_goes_on(tmp_path):
+def test_etcd_serves_the_same_keys_and_leases_and_continues(tmp_path):
     rng = random.Random(1)
     with EtcdCluster(1) as cluster, GrpcClient(address := cluster.etcd_address("n1")) as client:
         with restored(save(client), tmp_path / "empty") as (etcd, _):

@@ -161,7 +161,7 @@ def test_what_others_saw_counts_beside_what_was_seen_here() -> None:
     assert results == [False] * 10 + [True, True, False] + [True] * 7
 
 
-def test_numbers_of_a_node_that_was_restored_from_a_copy_go_on() -> None:
+def test_numbers_of_a_node_that_was_restored_from_a_copy_continue() -> None:
     witness = seal(THREE)
     assert witness.open(seal(ONE, boots=7).wrap(b"x")) == b"x"
     restored = seal(ONE, boots=3)

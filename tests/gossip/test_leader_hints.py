@@ -82,7 +82,7 @@ def test_a_lost_leadership_is_no_longer_sent() -> None:
     assert len(hints) == 2, "others hold it too, so that digests agree"
 
 
-def test_another_leaders_news_goes_on_where_this_node_has_lost() -> None:
+def test_another_leaders_news_continues_where_this_node_has_lost() -> None:
     hints = hints_of(1)
     hints.announce([shard()])
     hints.receive([encode(shard(term=2, leader=2))], 0.0)
@@ -123,7 +123,7 @@ def test_news_that_is_overtaken_leaves_the_queue() -> None:
     assert reported(hints) == [shard(version=2)]
 
 
-def test_a_change_is_reported_once_to_who_listens() -> None:
+def test_a_change_is_reported_once_to_each_listener() -> None:
     heard: list[Sequence[Hint]] = []
     hints = hints_of(1)
     hints.on_change = heard.append
@@ -141,7 +141,7 @@ def test_malformed_items_are_counted_and_skipped() -> None:
     assert hints.counts()["malformed"] == 4
 
 
-def test_the_table_is_bounded_and_goes_on_with_the_shards_that_it_holds() -> None:
+def test_the_table_is_bounded_and_continues_with_the_shards_that_it_holds() -> None:
     hints = hints_of(9, hints_max=10)
     hints.receive(raw(even_shards(12)), 0.0)
     assert len(hints) == 10

@@ -94,7 +94,7 @@ async def test_a_state_of_many_parts_is_carried() -> None:
     await stop_all(one, two)
 
 
-async def test_a_probe_over_tcp_proves_who_is_there() -> None:
+async def test_a_probe_over_tcp_identifies_the_peer() -> None:
     one, two = Node("n1"), Node("n2")
     for node in (one, two):
         await node.start()

@@ -73,7 +73,7 @@ def test_a_draw_among_few_ends() -> None:
     assert roster.sample(5, lambda entry: entry.member.node == node_id(1)) in ([], [roster.get(node_id(1))])
 
 
-def test_the_digest_is_of_who_lives_in_any_order() -> None:
+def test_the_digest_covers_the_live_members_in_any_order() -> None:
     one, two = Roster(random.Random(1)), Roster(random.Random(2))
     empty = one.digest
     for number in range(5):

@@ -107,7 +107,7 @@ def test_another_content_of_the_same_rank_gives_no_more_time() -> None:
     assert core.swim.counters.suspicions == 1
 
 
-def test_who_is_suspected_again_and_again_costs_no_more_memory() -> None:
+def test_repeated_suspicion_of_a_member_takes_no_more_memory() -> None:
     core = Core(*OTHERS)
     for incarnation in range(6, 400):
         core.hear(member(1, incarnation, SUSPECT), accuser=2)

@@ -107,7 +107,7 @@ def test_an_answer_over_tcp_saves_the_member() -> None:
     assert core.swim.counters.stream_saved == 1
 
 
-def test_an_answer_over_tcp_to_an_earlier_probe_saves_nobody() -> None:
+def test_an_answer_over_tcp_to_an_earlier_probe_does_not_count() -> None:
     core = Core(member(1))
     probed(core)
     core.advance(0.5)
@@ -126,7 +126,7 @@ def test_no_over_tcp_changes_nothing() -> None:
 
 
 @pytest.mark.parametrize("wrong", ["ticket", "node"])
-def test_a_wrong_ack_saves_nobody(wrong: str) -> None:
+def test_a_wrong_ack_does_not_count(wrong: str) -> None:
     core = Core(member(1))
     ping = probed(core)
     ticket = ping.body.ticket ^ (wrong == "ticket")
@@ -156,7 +156,7 @@ def test_an_ack_to_a_repeated_ping_reports_its_own_round_trip() -> None:
     assert view.rtt == pytest.approx(0.04)
 
 
-def test_a_failure_does_not_accuse_who_refuted_meanwhile() -> None:
+def test_a_failed_probe_does_not_suspect_a_member_that_refuted_meanwhile() -> None:
     core = Core(member(1))
     probed(core)
     core.hear(member(1, 6))
@@ -274,7 +274,7 @@ def test_relays_are_bounded_and_end() -> None:
     assert core.swim.counters.refused == {"too many relays": 5}
 
 
-def test_who_slept_blames_nobody() -> None:
+def test_a_node_that_was_paused_suspects_no_member() -> None:
     """After a pause of 30 s, probe responses and refutations may still be waiting in the process's socket."""
     core = Core(member(1), member(2), member(3), member(4))
     core.hear(member(3, 5, SUSPECT), accuser=4)
@@ -292,7 +292,7 @@ def test_who_slept_blames_nobody() -> None:
     assert {core.state(number) for number in range(1, 5)} == {ALIVE}
 
 
-def test_who_leaves_probes_nobody() -> None:
+def test_a_leaving_node_sends_no_probes() -> None:
     core = Core(member(1), member(2))
     core.swim.leave(core.now)
     assert bodies(core.advance(30.0), Ping) == []

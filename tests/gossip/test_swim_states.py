@@ -146,7 +146,7 @@ def test_what_nobody_waits_for_has_no_effect(known_state: MemberState | None, bo
 
 
 @pytest.mark.parametrize("known_state", KNOWN_STATES, ids=str)
-def test_a_ping_for_somebody_else_is_not_answered(known_state: MemberState | None) -> None:
+def test_a_ping_for_another_node_is_not_answered(known_state: MemberState | None) -> None:
     """A new process at a departed member's address must not make that member appear alive."""
     core = core_that_believes(known_state)
     core.hear(body=core.ping(1, 7), source=1)

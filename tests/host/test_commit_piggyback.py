@@ -68,7 +68,7 @@ async def test_a_stale_read_does_not_wait_for_the_news() -> None:
 
 
 @simulated
-async def test_what_somebody_waits_for_is_reported_at_once() -> None:
+async def test_an_awaited_commit_is_broadcast_at_once() -> None:
     """The commit of a term's first entry or of a shard change is broadcast at once; that of a write is deferred."""
     async with World(**QUIET) as world:
         leader = await world.leader()

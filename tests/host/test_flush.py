@@ -84,7 +84,7 @@ async def test_damage_under_a_put_is_found_when_that_is_flushed() -> None:
 
 
 @simulated
-async def test_a_damaged_entry_puts_the_compaction_of_its_log_off_and_no_more(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_a_damaged_entry_only_postpones_the_compaction_of_its_log(monkeypatch: pytest.MonkeyPatch) -> None:
     """The flushed state does not need the entry. An aborted compaction must not drop its commit's other callbacks."""
     async with World(nodes=1) as world:
         (node,) = world.founders

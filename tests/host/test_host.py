@@ -596,7 +596,7 @@ def test_a_replica_that_is_removed_under_a_snapshot_goes_behind_it(
 
 
 @simulated
-async def test_a_snapshot_that_broke_off_bars_from_voting_only_who_had_something_before() -> None:
+async def test_an_interrupted_snapshot_bars_only_a_replica_that_had_state() -> None:
     async with World() as world:
         leader = await world.leader()
         node = world.others(leader)[0]

@@ -77,7 +77,7 @@ def drain(scheduler: CampaignScheduler, now: float) -> list[Campaign]:
     return found
 
 
-def test_who_goes_first_and_who_next() -> None:
+def test_the_order_of_campaigns() -> None:
     scheduler = CampaignScheduler(random.Random(1))
     scheduler.on_peer_crash([(group, group % 2) for group in range(100)], now=5.0)
     assert scheduler.next_due is not None
@@ -95,7 +95,7 @@ def test_one_group_waits_no_longer_than_it_must() -> None:
     assert drain(scheduler, 0.1) == [Campaign(7, Reason.EVIDENCE)]
 
 
-def test_it_is_tried_again_and_not_for_ever() -> None:
+def test_it_is_tried_again_and_not_forever() -> None:
     scheduler = CampaignScheduler(random.Random(1))
     scheduler.on_founded([3], now=0.0)
     (campaign,) = drain(scheduler, 0.0)

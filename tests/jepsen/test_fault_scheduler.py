@@ -52,7 +52,7 @@ def test_all_strike_equally_often(seed: int) -> None:
 
 
 @pytest.mark.parametrize("seed", range(5))
-def test_one_that_never_can_is_tried_and_keeps_nobody_from_striking(seed: int) -> None:
+def test_an_impossible_fault_is_tried_and_blocks_no_other(seed: int) -> None:
     one = scheduler(seed)
     done = play(one, 3 * (KINDS - 1), cannot="kind-3")
     assert set(done) == set(one.strikes) - {"kind-3"}
@@ -66,7 +66,7 @@ def test_the_seed_decides() -> None:
 
 @pytest.mark.parametrize("seed", range(10))
 @pytest.mark.parametrize(("minority", "slots"), [(1, 2), (2, 3), (2, 2)])
-def test_no_more_nodes_are_taken_than_may_be_and_who_takes_all_is_alone_and_not_kept_waiting(
+def test_faults_take_at_most_a_minority_and_an_exclusive_fault_runs_alone_without_starving(
     seed: int, minority: int, slots: int
 ) -> None:
     takers = [nemesis(f"taker-{n}", takes_nodes=True) for n in range(6)]

@@ -155,7 +155,7 @@ class Syncing:
         return self.faults[field]
 
 
-async def test_a_node_that_goes_on_after_a_failed_sync_spoils_the_run(
+async def test_a_node_that_continues_after_a_failed_sync_spoils_the_run(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(storage, "END_SECONDS_MAX", 0.05)
@@ -274,7 +274,7 @@ class Restarting(Nodes):
     async def wait_ready(self) -> None: ...
 
 
-async def test_a_rolling_restart_passes_over_who_was_removed_meanwhile(tmp_path: Path) -> None:
+async def test_a_rolling_restart_skips_a_node_that_was_removed_meanwhile(tmp_path: Path) -> None:
     cluster: Any = Restarting(tmp_path, 3)
     machine: Any = None
     assert await Restart(Attack(cluster, machine, random.Random(1))).inject() == ["n1", "n2"]

@@ -45,7 +45,7 @@ def test_a_damaged_record_of_the_members_is_healed() -> None:
     in_cluster(damage)
 
 
-def test_a_damaged_entry_from_which_the_flushed_state_goes_on_is_no_loss() -> None:
+def test_a_damaged_entry_from_which_the_flushed_state_continues_is_no_loss() -> None:
     """The flushed state covers the entry and later entries follow. The node starts and recovers any other loss."""
 
     async def damage(cluster: SimCluster, attack: Attack) -> None:

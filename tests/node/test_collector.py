@@ -79,5 +79,5 @@ async def test_pauses_are_measured_and_all_is_given_back() -> None:
 @pytest.mark.parametrize(
     "held", [Entry(1, 1, data=b"x"), Message(MessageType.APPEND, to_id=1), write_request([])], ids=type
 )
-def test_what_there_is_by_the_ten_thousand_is_not_looked_at(held: object) -> None:
+def test_what_there_is_by_the_ten_thousand_is_not_examined(held: object) -> None:
     assert not gc.is_tracked(held)

@@ -405,7 +405,7 @@ async def test_a_removal_that_comes_late_does_not_hit_the_next_of_that_name(clus
         await admin.remove_node("n9", "ab" * 16)
 
 
-async def test_a_bound_name_that_nobody_has_heard_of_is_dead() -> None:
+async def test_a_member_unknown_to_gossip_is_dead() -> None:
     """One node stays down after a full cluster restart. Gossip state is kept only in memory, so it has no entry."""
     async with LocalCluster(nodes=4, **QUICK) as cluster:
         await _all_alive(cluster)

@@ -149,7 +149,7 @@ async def test_stopped_replica_is_reported_and_its_node_still_answers_for_the_sh
             assert response.status == 200, await response.text()  # forwarded
 
 
-async def test_client_of_a_partitioned_leader_goes_on(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_client_of_a_partitioned_leader_continues(monkeypatch: pytest.MonkeyPatch) -> None:
     async with LocalCluster(nodes=3, **FAST) as cluster, cluster.client() as kv, aiohttp.ClientSession():
         await kv.put(b"k", b"1")
         isolate(cluster, await cluster.leader(), monkeypatch)
@@ -158,7 +158,7 @@ async def test_client_of_a_partitioned_leader_goes_on(monkeypatch: pytest.Monkey
             assert await kv.get(b"k") == b"2"
 
 
-async def test_no_leadership_is_handed_to_who_does_not_answer(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_leadership_is_not_transferred_to_an_unresponsive_node(monkeypatch: pytest.MonkeyPatch) -> None:
     """The shard would reject writes until the leader aborts the transfer, one election timeout later."""
     async with running() as (cluster, _):
         leader = await cluster.leader()

@@ -133,7 +133,7 @@ async def test_a_drained_node_is_empty_and_no_request_fails(cluster: LocalCluste
         assert not (await admin_of(cluster).drain_progress(victim))["draining"]
 
 
-async def test_a_drain_that_cannot_go_on_says_why(cluster: LocalCluster) -> None:
+async def test_a_drain_that_cannot_continue_says_why(cluster: LocalCluster) -> None:
     await all_members(cluster)
     await admin_of(cluster).drain("n2")
 

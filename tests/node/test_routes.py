@@ -72,7 +72,7 @@ async def test_a_new_leader_ends_the_waiting_on_every_node(cluster: LocalCluster
             await asyncio.gather(*waiting)
 
 
-async def test_a_stopping_node_does_not_wait_for_who_waits_there(cluster: LocalCluster) -> None:
+async def test_a_stopping_node_does_not_wait_for_its_long_polls(cluster: LocalCluster) -> None:
     async with aiohttp.ClientSession() as http:
         address = cluster.address("n2")
         version = (await get_routes(http, address))["version"]

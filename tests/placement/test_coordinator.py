@@ -161,7 +161,7 @@ class World:
         await asyncio.sleep(0.004 * count)
 
 
-async def test_it_says_once_who_it_is_and_again_when_it_was_taken_for_gone(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_it_registers_once_and_again_after_it_was_reported_gone(monkeypatch: pytest.MonkeyPatch) -> None:
     world = World(monkeypatch, FakeGossip(a=ALIVE))
     async with world.running():
         await world.rounds()

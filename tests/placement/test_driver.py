@@ -62,7 +62,7 @@ async def test_a_new_driver_waits_for_a_node_that_could_take_a_replica(placement
     assert placement_service.driver.take_off(2, "a", 0) == (0, 1)
 
 
-async def test_it_does_not_wait_for_ever_for_one_that_is_alive_and_silent(placement_services: list[DriverRig]) -> None:
+async def test_it_does_not_wait_forever_for_one_that_is_alive_and_silent(placement_services: list[DriverRig]) -> None:
     placement_service = service_of(placement_services, ["abc"] * 4, "abcd")
     for node in "abc":
         placement_service.driver.hear(placement_service.leaders.report(node))
@@ -252,7 +252,7 @@ async def test_what_cannot_be_done_ends_at_once(placement_services: list[DriverR
     assert placement_service.leaders.asked == ["/2"]  # not retried during the cooldown
 
 
-async def test_a_load_that_no_cut_divides_is_looked_at_again_after_minutes(placement_services: list[DriverRig]) -> None:
+async def test_a_load_that_no_cut_divides_is_examined_again_after_minutes(placement_services: list[DriverRig]) -> None:
     """Retrying every second would cost a scan of the shard's keys and a history row each time."""
     placement_service = service_of(placement_services, ["abc"], "abc")
     busy = msgspec.structs.replace(placement_service.leaders.shards[2], reads=Thresholds().split_load)
@@ -268,7 +268,7 @@ async def test_a_load_that_no_cut_divides_is_looked_at_again_after_minutes(place
     assert placement_service.leaders.asked == ["/2 by load"] * 2 + ["/2"], "its size is another matter"
 
 
-async def test_a_refusal_that_comes_when_the_shard_is_over_harms_nobody(placement_services: list[DriverRig]) -> None:
+async def test_a_refusal_for_a_shard_that_was_merged_is_harmless(placement_services: list[DriverRig]) -> None:
     """The shard has been merged into another by the time the refusal of a pending request arrives."""
     placement_service = service_of(placement_services, ["abc"], "abc")
     large = placement_service.leaders.shards[2] = msgspec.structs.replace(

@@ -127,7 +127,7 @@ def test_records_of_another_version_are_left_out() -> None:
     assert read({b"operators/000": b"\xc1", b"operators/001": b"\x90"}).rows() == []
 
 
-async def test_a_driver_without_a_quorum_goes_on_and_writes_later(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_a_driver_without_a_quorum_continues_and_writes_later(monkeypatch: pytest.MonkeyPatch) -> None:
     leaders = Leaders("abc")
     placement_service = DriverRig(leaders, "abcd")
     leaders.deaf = True

@@ -185,7 +185,7 @@ def test_spread_is_kept_as_all_pairs_say() -> None:
         assert keeps_spread(view, shard, away=away, to=to) == kept
 
 
-def test_a_zone_that_goes_at_once_is_looked_at_once(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_zone_that_goes_at_once_is_examined_once(monkeypatch: pytest.MonkeyPatch) -> None:
     """Each check visits every shard. Repeating it for a dozen nodes would take seconds with thousands of shards."""
     view = with_shards(view_of("abcdef", zones="xxxyyy"), "abd", "bce")
     looks: list[int] = []

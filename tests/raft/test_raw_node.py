@@ -211,7 +211,7 @@ def test_who_answers_is_active_whenever_it_is_asked() -> None:
     assert not leader.node.status().progress[3].is_active
 
 
-def test_nobody_is_silent_who_had_no_time_to_answer() -> None:
+def test_a_peer_is_not_down_before_it_had_time_to_answer() -> None:
     """A new leader does not report a peer as down before the peer has had time to respond.
 
     The leader wins with one peer's vote. If the other peer counted as down, the group would appear unable to lose any

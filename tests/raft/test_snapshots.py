@@ -90,7 +90,7 @@ def test_reports_of_a_snapshot(ok: bool) -> None:
     assert leader.node.status().progress[3].state == ProgressState.REPLICATE
 
 
-def test_a_peer_that_got_it_goes_on_from_the_log() -> None:
+def test_a_peer_that_got_it_continues_from_the_log() -> None:
     leader = _lagging()
     _refuse(leader)
     (message,) = leader.step(MessageType.APPEND_REPLY, 2, index=3)

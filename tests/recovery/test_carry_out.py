@@ -117,7 +117,7 @@ async def recover(path: Path) -> tuple[RecoveryPlan, ReplicaSurvey]:
         return plan, second(node)
 
 
-async def test_ordinary_entries_go_on(tmp_path: Path) -> None:
+async def test_ordinary_entries_continue(tmp_path: Path) -> None:
     await make(tmp_path, entries(WRITE, b"", WRITE, WRITE), commit=12)
     plan, found = await recover(tmp_path)
     assert plan.shards[1].fates == {NODES[0]: Fate.KEEP}
@@ -127,7 +127,7 @@ async def test_ordinary_entries_go_on(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("change", [None, SPLIT])
-async def test_a_change_that_nobody_may_have_known_committed_is_left_out(tmp_path: Path, change: bytes | None) -> None:
+async def test_a_change_not_known_to_be_committed_is_left_out(tmp_path: Path, change: bytes | None) -> None:
     await make(tmp_path, entries(WRITE, change, WRITE, WRITE), commit=11)
     plan, found = await recover(tmp_path)
     assert (plan.shards[1].unsure, plan.shards[1].cut) == (0, 3)

@@ -25,7 +25,7 @@ from tests.node.keyspaces import create
 from tests.recovery.contents import fill, look_at
 
 
-async def test_one_of_three_goes_on_and_is_filled_up_again(tmp_path: Path) -> None:
+async def test_one_of_three_continues_and_is_filled_up_again(tmp_path: Path) -> None:
     async with LocalCluster(3, data=tmp_path, flush_interval_ms=500) as cluster, cluster.client() as client:
         data = await fill(cluster, client)
         for name in ("n2", "n3", "n1"):

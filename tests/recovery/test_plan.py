@@ -52,7 +52,7 @@ def reasons(*surveys: NodeSurvey) -> str:
     return "\n".join(caught.value.reasons)
 
 
-def test_one_of_three_goes_on_alone() -> None:
+def test_one_of_three_continues_alone() -> None:
     plan = make_plan([node(1, replica(1, 1), replica(2, 1, stamp=77))], new_cluster="new")
     assert (plan.cluster, plan.new_cluster, plan.nodes) == ("old", "new", {"id1": "n1"})
     assert [(one.group, one.fates, one.keeper_id, one.unsure, one.cut) for one in plan.shards] == [
@@ -115,7 +115,7 @@ FIVE = ((1, 2, 3, 4, 5), (), (), (), False)
         ({"last": 50, "term": 5}, {"last": 90, "term": 9, "usable": False, "why": "x"}, "id1"),
     ],
 )
-def test_the_most_advanced_goes_on(first: dict[str, Any], second: dict[str, Any], keeper: str) -> None:
+def test_the_most_advanced_continues(first: dict[str, Any], second: dict[str, Any], keeper: str) -> None:
     one = node(1, replica(1, 1, conf_state=FIVE), replica(2, 1, conf_state=FIVE, **first))
     two = node(2, replica(1, 2, conf_state=FIVE), replica(2, 2, conf_state=FIVE, **second))
     for surveys in ((one, two), (two, one)):
@@ -147,7 +147,7 @@ def test_keys_that_nobody_has() -> None:
     assert fates(node(1, replica(1, 1), left, right, replica(8, 1, range=("g", "m")))).keys() == {1, 2, 7, 8}
 
 
-def test_a_keyspace_of_which_nobody_has_anything() -> None:
+def test_a_keyspace_without_any_replica() -> None:
     one = msgspec.structs.replace(node(1, replica(1, 1), replica(2, 1)), keyspaces={"default": 1, "orders": 5})
     assert "no survivor has the keys from b'\\x00\\x00\\x00\\x05'" in reasons(one)
 

@@ -70,7 +70,7 @@ def test_ten_times_the_load_costs_no_goodput_and_little_time() -> None:
         assert sorted(bench.waits)[len(bench.waits) * 99 // 100] <= 2 * DELAY_MS
 
 
-def test_nobody_is_refused_who_can_be_served() -> None:
+def test_a_request_that_can_be_served_is_not_refused() -> None:
     for share in (0.5, 0.9):
         bench = Bench(20_000)
         bench.run(10, lambda at, share=share: share * 20_000)  # type: ignore[misc]

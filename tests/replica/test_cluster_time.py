@@ -55,7 +55,7 @@ def test_the_time_is_that_of_most(own: int, others: list[int], expected: int) ->
     assert time.wall_ms() - WALL == expected
 
 
-def test_it_goes_on_while_nobody_reports() -> None:
+def test_it_continues_while_nobody_reports() -> None:
     clock = ClockAt(WALL + HOUR)
     time = ClusterTime(clock)
     time.on_peer_clock("a", WALL)

@@ -35,7 +35,7 @@ async def test_short_iterations_pass_between_steps_but_long_ones_do_not(iteratio
     assert [name for _, name in done] == list(range(WORKERS)) * STEPS
 
 
-async def test_who_is_cancelled_holds_nobody_up() -> None:
+async def test_a_cancelled_caller_delays_no_other() -> None:
     work = LongWork()
     first, second = (asyncio.ensure_future(work.next_step()) for _ in range(2))
     await asyncio.sleep(0)

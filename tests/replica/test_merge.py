@@ -41,7 +41,7 @@ from tests.replica.world import SHARD, World, simulated
 
 
 @simulated
-async def test_the_whole_goes_on_with_what_both_had() -> None:
+async def test_the_whole_continues_with_what_both_had() -> None:
     async with World(flush_interval_ms=300) as world:
         leader, mergers = await halves(world)
         stamp = leader.router.stamp_ms()
@@ -111,7 +111,7 @@ async def test_requests_wait_while_a_shard_is_frozen_and_learn_of_the_whole() ->
 
 
 @simulated
-async def test_requests_go_on_when_the_merge_is_called_off() -> None:
+async def test_requests_continue_when_the_merge_is_called_off() -> None:
     async with World() as world:
         leader, mergers = await halves(world)
         await freeze(world, mergers)
@@ -201,7 +201,7 @@ async def test_a_shard_with_a_replica_that_is_down_is_not_frozen() -> None:
 
 
 @simulated
-async def test_a_split_that_is_given_up_by_who_asked_does_not_end_the_node() -> None:
+async def test_a_split_that_its_caller_cancels_does_not_stop_the_node() -> None:
     async with World() as world:
         leader = await filled(world)
 

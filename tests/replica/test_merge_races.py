@@ -32,7 +32,7 @@ async def three(world: World) -> tuple[SimNode, Mergers]:
 
 
 @simulated
-async def test_a_target_that_was_taken_in_itself_lets_its_source_go_on() -> None:
+async def test_a_target_that_was_taken_in_itself_lets_its_source_continue() -> None:
     async with World() as world:
         leader, mergers = await three(world)
         await freeze(world, mergers, target=CHILD + 1)

@@ -115,7 +115,7 @@ def test_lost_round_is_asked_again_with_a_new_context() -> None:
     assert bench.served(6) == [request]
 
 
-def test_new_term_asks_again_at_once_and_forgets_who_was_answered() -> None:
+def test_a_new_term_asks_again_at_once_and_forgets_earlier_answers() -> None:
     bench = Bench()
     expired, waiting = bench.add(), bench.add()
     bench.begin()

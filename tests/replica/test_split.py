@@ -54,7 +54,7 @@ async def test_a_split_is_soon_stored_as_committed() -> None:
 
 
 @simulated
-async def test_both_halves_go_on_with_what_was_there() -> None:
+async def test_both_halves_continue_with_what_was_there() -> None:
     async with World() as world:
         leader = await filled(world)
         answer = await split_at(leader, b"m", CHILD)
@@ -134,7 +134,7 @@ async def test_child_whose_first_leader_dies_unheard_is_led_as_soon_as_its_paren
         await write_to(led, b"x")
 
 
-def test_nobody_but_the_one_who_has_proposed_the_split_leads_the_childs_first_term(
+def test_only_the_proposer_of_a_split_leads_the_childs_first_term(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     """The proposer crashes while the child exists only in its memory.

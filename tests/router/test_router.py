@@ -81,7 +81,7 @@ async def test_leader_that_a_refusal_names_is_asked_next() -> None:
 
 
 @simulated
-async def test_dead_leader_is_not_asked_for_ever() -> None:
+async def test_dead_leader_is_not_asked_forever() -> None:
     """A node with no replica learns of a new leader only by asking another node."""
     script = Script(Unavailable("can't be reached"), OK)
     assert await put(router_with(script)) == [7]

@@ -370,7 +370,7 @@ def test_versions_of_two_nodes_or_starts_are_not_taken_for_each_other() -> None:
         assert place.map.routing(strange).whole
 
 
-def test_only_what_has_changed_is_reported_to_who_knows_the_rest() -> None:
+def test_only_changes_are_reported_to_a_caller_that_knows_the_rest() -> None:
     place = Place()
     place.hear(*even_shards(100))
     seen = place.map.routing()
@@ -541,7 +541,7 @@ async def test_a_watch_can_be_cancelled_and_none_is_left_behind() -> None:
 
 
 @simulated
-async def test_those_who_wait_are_bounded() -> None:
+async def test_waiters_are_bounded() -> None:
     place = Place()
     limit, shard_map_module.WATCHERS_MAX = shard_map_module.WATCHERS_MAX, 3
     try:

@@ -20,7 +20,7 @@ def change_leader(space, outage_ms):
     space.stamp += outage_ms
 
 
-def test_a_flood_is_refused_and_open_snapshots_go_on():
+def test_a_flood_is_refused_and_open_snapshots_continue():
     space = Keyspace(OFF).activate()
     (shard,) = space.shards
     space.do(shard, Put(0, b"a", b"old"))

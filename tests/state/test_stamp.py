@@ -171,7 +171,7 @@ def test_what_was_given_and_never_applied_is_forgotten() -> None:
     assert WALL + now + 50 <= stamp <= WALL + now + 220
 
 
-def test_a_lost_stamp_of_a_wrong_clock_binds_nobody() -> None:
+def test_a_lost_stamp_of_a_wrong_clock_does_not_bound_later_ones() -> None:
     """A new leader whose clock is a year ahead is deposed before it commits, and is re-elected after another leader."""
     clock = StampClock(WALL - 50_000, BOOT - 10)
     year = 365 * 24 * HOUR

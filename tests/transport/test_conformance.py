@@ -288,7 +288,7 @@ async def test_a_snapshot_arrives_and_a_refusal_is_reported(world: World) -> Non
         await world.transport("n2").send_snapshot(IDS["n1"], b"header", read)
 
 
-async def test_a_snapshot_goes_on_with_what_a_restarted_receiver_still_has(world: World) -> None:
+async def test_a_snapshot_continues_with_what_a_restarted_receiver_still_has(world: World) -> None:
     await world.start_all()
     handler = world.handler("n2")
     chunks = [os.urandom(1_000) for _ in range(30)]

@@ -285,7 +285,7 @@ async def test_greetings_are_limited_and_the_limit_passes() -> None:
     await stop_all(one, node)
 
 
-async def test_the_listener_proves_nothing_to_who_has_not_proved_it_first(node: Node) -> None:
+async def test_the_listener_sends_no_proof_before_the_dialers(node: Node) -> None:
     async with raw(node) as socket:
         await socket.send_bytes(GREETING)
         theirs = await socket.receive_bytes()
@@ -329,7 +329,7 @@ async def test_a_proof_for_snapshots_does_not_open_raft(node: Node) -> None:
         assert await closed_with(socket) == Fault.MALFORMED
 
 
-async def test_before_start_and_after_close_nobody_is_let_in() -> None:
+async def test_connections_are_refused_before_start_and_after_close() -> None:
     one, two = Node("n1"), Node("n2")
     await connect(one, two)
     await two.transport.close()

@@ -374,7 +374,7 @@ async def test_generator_exit_is_a_failure_like_any_other(cluster, kv, runs):
 
 
 @pytest.mark.parametrize(("form", "runs_it"), [("dropped", False), ("returned", True), ("function", True)])
-def test_a_step_that_a_plain_step_calls_in_vain_is_reported(form, runs_it, caplog):
+def test_a_step_that_a_plain_step_calls_without_effect_is_reported(form, runs_it, caplog):
     @step
     def audit():
         audits.append(1)

@@ -169,7 +169,7 @@ async def test_what_is_compacted_is_swept_from_the_disk(backend: Backend) -> Non
     assert [one.index for one in all_entries(reopen(backend))] == [count]
 
 
-async def test_a_sweep_goes_on_after_a_restart(backend: Backend) -> None:
+async def test_a_sweep_continues_after_a_restart(backend: Backend) -> None:
     store = backend.log()
     await put(store, entries=entries(1, 2_000))
     store.submit([LogWrite(GROUP, compact_to=1_999)], _no)
