@@ -177,9 +177,9 @@ def test_a_change_is_one_request(arguments: tuple[str, ...], request_made: tuple
 )
 def test_the_node_that_has_the_name_now_is_removed(members: list[dict[str, str]], query: str) -> None:
     listed, done = [member(**fields) for fields in members], {"removed": "n 2", "node_id": "ab" * 16}
-    with recording_server(listed, done=done) as (url, asked):
+    with recording_server(listed, under="/v1/members", done=done) as (url, asked):
         assert Kvctl(url)("node", "remove", "n 2").stdout == "removed n 2\n"
-    assert asked == [("GET", "/v1/members", b""), ("DELETE", f"/v1/members/n%202{query}", b"")]
+    assert [one for one in asked if one[0] != "GET"] == [("DELETE", f"/v1/members/n%202{query}", b"")]
 
 
 @contextmanager

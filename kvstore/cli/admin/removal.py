@@ -14,10 +14,9 @@ import click
 
 from kvstore.base import documents
 from kvstore.base.shards import loses_majority, uncovered
-from kvstore.base.versions import Feature
+from kvstore.base.versions import OLDEST, ClusterVersion, Feature
 from kvstore.cli.admin.placement import host_option, path_of
 from kvstore.cli.cluster_status import ID_DIGITS
-from kvstore.cli.cluster_version import allows
 from kvstore.cli.failure import CommandFailed
 from kvstore.cli.render import print_answer
 from kvstore.cli.rest import Rest
@@ -55,9 +54,10 @@ async def remove(target: Target, name: str, host: bool, yes: bool, force: bool) 
             rows = [row for row in members if row["name"] == name]
             ids = [row["node_id"] for row in rows if row["state"] != "left"]
             which = f" ({ids[0][:ID_DIGITS]})" if len(ids) == 1 else ""
-        nodes_check = await allows(rest, Feature.FORCED_REMOVAL)
+        routes = await rest.get("/v1/routes", documents.Routes)
+        nodes_check = ClusterVersion(routes.get("cluster_version", OLDEST)).allows(Feature.FORCED_REMOVAL)
         if not (nodes_check or force):
-            await _require_majorities(rest, members, rows)
+            await _require_majorities(rest, routes["shards"], members, rows)
     if not yes and sys.stdin.isatty():
         await confirm(f"Permanently remove {name}{which}?")
     # The id keeps a delayed request from removing a new node with the same name. There may be two, since gossip also
@@ -74,12 +74,14 @@ async def remove(target: Target, name: str, host: bool, yes: bool, force: bool) 
 
 
 async def _require_majorities(
-    rest: Rest, members: Sequence[documents.Member], leaving: Sequence[documents.Member]
+    rest: Rest,
+    routes: Sequence[documents.Route],
+    members: Sequence[documents.Member],
+    leaving: Sequence[documents.Member],
 ) -> None:
     if not (down := sorted({row["name"] for row in leaving if row["state"] != "alive"})):
         return
     keyspaces = [row["name"] for row in await rest.get("/v1/keyspaces", list[documents.Keyspace])]
-    routes = (await rest.get("/v1/routes", documents.Routes))["shards"]
     staying = {row["name"] for row in members if row not in leaving}
     who = ", ".join(down)
     advice = f"start {who} again, or add --force if its disk is lost"
