@@ -28,7 +28,7 @@ from kvstore.admin.member_requests import DefragAdmin, MemberReports
 from kvstore.admin.membership import MembershipAdmin
 from kvstore.admin.merges import MergeAdmin
 from kvstore.admin.observation import Observation
-from kvstore.admin.peer_api import PeerClient, encode_records
+from kvstore.admin.peer_api import NoAnswer, PeerClient, encode_records
 from kvstore.admin.placement import PlacementAdmin
 from kvstore.admin.policy import PolicyAdmin
 from kvstore.admin.readiness import Readiness
@@ -217,6 +217,8 @@ class NodeAdmin:
                         error.message += "; an earlier attempt may have taken effect"
                     raise
                 why = error.message
+                if isinstance(error, NoAnswer):  # that node is only the last one that was tried
+                    why = f"no leader of shard {shard} was reached, so it may lack a quorum; {why}"
                 unknown |= not error.definite and call.operation.effect
                 if loop.time() > began + META_TIMEOUT_MS / 1_000:
                     break

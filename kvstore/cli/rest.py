@@ -113,8 +113,9 @@ class Rest:
         hint = "Is the cluster running (kvstore dev)? Set its addresses with --endpoints or KVCTL_ENDPOINTS"
         if errors and all(isinstance(error, TimeoutError) for error in errors):
             cause = " in time"
-            if not all(isinstance(error, aiohttp.ConnectionTimeoutError) for error in errors):
-                hint = "A node may be waiting for a quorum, or be frozen. Run kvctl status, or raise --timeout"
+        if any(isinstance(one, TimeoutError) and not isinstance(one, aiohttp.ConnectionTimeoutError) for one in errors):
+            cause = cause or " in time"  # that node accepted the connection, so the addresses are right
+            hint = "A node may be waiting for a quorum, or be frozen. Run kvctl status, or raise --timeout"
         return CommandFailed("UNREACHABLE", f"no node answers at {', '.join(self.endpoints)}{cause}", hint=hint)
 
     async def routes(self) -> documents.Routes:

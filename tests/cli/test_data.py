@@ -188,6 +188,14 @@ def test_an_endpoint_that_accepts_and_stays_silent() -> None:
     assert line.startswith(f"kvctl: UNREACHABLE: no node answers at {url} in time (hint: ")
 
 
+def test_a_silent_endpoint_beside_dead_ones_is_not_blamed_on_the_addresses() -> None:
+    with socket.create_server(("127.0.0.1", 0)) as listener:
+        line = Kvctl(f"127.0.0.1:{listener.getsockname()[1]},127.0.0.1:1").error(
+            "--timeout", "0.3", "members", exit_code=1
+        )
+    assert "waiting for a quorum" in line
+
+
 class Failing:
     """A client whose every call fails."""
 

@@ -91,6 +91,16 @@ async def test_without_a_quorum_nobody_is_ready_and_nothing_hangs() -> None:
         assert (code, outcome) == ("UNAVAILABLE", "failed")
 
 
+@pytest.mark.slow
+async def test_an_admin_request_without_a_quorum_does_not_blame_one_node() -> None:
+    async with running() as (cluster, http):
+        survivor = min(set(cluster.nodes) - {await cluster.leader(1)})
+        for name in [one for one in cluster.nodes if one != survivor]:
+            await cluster.kill(name)
+        async with http.get(url(cluster, survivor, "/v1/settings")) as response:
+            assert "may lack a quorum" in (await response.json(content_type=None))["detail"]
+
+
 async def test_a_shard_without_a_leader_leaves_nodes_partially_ready(monkeypatch: pytest.MonkeyPatch) -> None:
     async def statuses(path: str) -> set[int]:
         found = set()
