@@ -17,7 +17,7 @@ import msgspec
 from kvstore.admin import calls
 from kvstore.admin.access import NodeAccess
 from kvstore.base import documents
-from kvstore.base.errors import Conflict, DamagedRecord, NotFound, NotLeader, Unavailable
+from kvstore.base.errors import Conflict, DamagedRecord, NotFound, NotLeader, UpgradePending
 from kvstore.base.ids import META_SHARD
 from kvstore.base.versions import Feature
 from kvstore.host.driver import HostDriver
@@ -103,7 +103,7 @@ class ArchiveAdmin:
         """An older meta leader does not know the operations."""
         version = self._environment.cluster_version
         if not version.allows(feature):
-            raise Unavailable(version.refusal(feature))
+            raise UpgradePending(version.refusal(feature))
 
     def _rows(self, meta: ShardState) -> list[documents.Archive]:
         names = {number: name for name, number in self._numbers().items()}

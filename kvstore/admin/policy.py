@@ -20,7 +20,7 @@ import msgspec
 from kvstore.admin import calls
 from kvstore.admin.access import NodeAccess
 from kvstore.admin.peer_api import PeerClient
-from kvstore.base.errors import KVError, NotLeader, Unavailable
+from kvstore.base.errors import KVError, NotLeader, Unavailable, UpgradePending
 from kvstore.base.ids import META_SHARD
 from kvstore.base.versions import Feature
 from kvstore.meta.member_status import Gossip
@@ -100,7 +100,7 @@ class PolicyAdmin:
     def _require_version(self) -> None:
         version = self._environment.cluster_version
         if not version.allows(Feature.POLICY):
-            raise Unavailable(version.refusal(Feature.POLICY))
+            raise UpgradePending(version.refusal(Feature.POLICY))
 
     def _leader_state(self) -> ShardState:
         replica = self._node.led(META_SHARD)

@@ -161,6 +161,11 @@ REASONS: Mapping[str, CodeInfo] = {
         meaning="The request needs a damaged record, and the shard has no other replica.",
         hint="Run `kvctl doctor`: it names the damage, and says how to restore a backup.",
     ),
+    "upgrade_pending": replace(
+        CODES[Code.UNAVAILABLE],
+        meaning="The request needs a release that some member does not run yet.",
+        hint="Finish the upgrade, and try again. `kvctl members` shows each node's version.",
+    ),
     "invalid_resume_token": replace(
         CODES[Code.INVALID],
         meaning="The resume token is malformed, or belongs to another cluster, keyspace or key range.",
@@ -241,6 +246,10 @@ class Unavailable(KVError):
 
 class ReplicaStopped(Unavailable):
     """This node's replica cannot serve the read, but another one may. To clients it is a plain UNAVAILABLE."""
+
+
+class UpgradePending(Unavailable):
+    reason = "upgrade_pending"
 
 
 class OnlyCopyDamaged(ReplicaStopped):
@@ -343,7 +352,7 @@ _BY_REASON = {
     (kind.code, kind.reason): kind
     for kind in (
         RateLimited, ShareExceeded, QuotaExceeded, KeyspaceSuspended, InvalidResumeToken, Locked, LeaseNotFound,
-        FenceLost, NoSpaceAlarm, CorruptAlarm, OnlyCopyDamaged, NodeUnhealthy,
+        FenceLost, NoSpaceAlarm, CorruptAlarm, OnlyCopyDamaged, NodeUnhealthy, UpgradePending,
     )
 }  # fmt: skip
 

@@ -66,6 +66,8 @@ async def test_rolling_upgrade_with_a_rollback(tmp_path):
         await change(kv, expected, 0)
         async with released_client(cluster, old, "0.4.0"), Load(kv, pause=0.05) as load:
             await replace_program(cluster, "n1", {})
+            with pytest.raises(AssertionError, match='"reason":"upgrade_pending"'):
+                await cluster.ask("n1", "GET", "/v1/time")
             await led_by(cluster, "n1", 2)
             await change(kv, expected, 1)
             await replace_program(cluster, "n2", {}, kill=True)
