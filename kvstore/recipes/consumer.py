@@ -10,10 +10,11 @@ Invariant: a claim in flight is never cancelled. If its caller has left, it is u
 from __future__ import annotations
 
 import asyncio
+import logging
 import math
 from collections import deque
 
-from kvstore.client import Client, Compacted, InvalidResumeToken, Overloaded, Timeout, TLSError, Unavailable
+from kvstore.client import Client, Compacted, DiskFull, InvalidResumeToken, Overloaded, Timeout, TLSError, Unavailable
 from kvstore.recipes.partition import Entry, Message, Partition
 from kvstore.recipes.tasks import first, spawn
 
@@ -26,6 +27,8 @@ RETRY_SECONDS = 0.5
 AVOID_SECONDS = 30.0  # how long a partition that failed is tried only after the others
 CLOCK_SECONDS = 60.0  # a long timer rereads the client's clock, which may have been corrected; this sends no request
 TRANSIENT = (Unavailable, Overloaded, Timeout)
+
+log = logging.getLogger("kvstore.recipes.queue")
 
 Choice = tuple[Partition, Entry]
 
@@ -42,8 +45,11 @@ class Consumer:
         self._turn = asyncio.Lock()  # a message wakes only the first idle caller
         self._undoing: list[asyncio.Task[None]] = []
 
-    async def claim(self, kv: Client, timeout: float | None, visibility: float) -> Message | None:
-        now = asyncio.get_running_loop().time
+    async def claim(
+        self, kv: Client, timeout: float | None, visibility: float, *, waits_for_room: bool = True
+    ) -> Message | None:
+        """A claim is a write, so a full keyspace refuses it. Without `waits_for_room`, that raises immediately."""
+        now, warned = asyncio.get_running_loop().time, False
         deadline = math.inf if timeout is None else now() + timeout
         self._callers += 1
         try:
@@ -60,10 +66,14 @@ class Consumer:
                 try:
                     if message := taking.result():
                         return message
-                except TRANSIENT:
-                    if now() >= deadline:
+                except (*TRANSIENT, DiskFull) as error:
+                    is_full = isinstance(error, DiskFull)
+                    if now() >= deadline or (is_full and not waits_for_room):
                         raise
-                    await asyncio.sleep(RETRY_SECONDS)
+                    if is_full and not warned:
+                        warned = True
+                        log.warning("a claim waits, because %s", error.message)
+                    await asyncio.sleep(max(RETRY_SECONDS, min(error.retry_after_ms / 1_000, deadline - now())))
             return None
         finally:
             self._callers -= 1

@@ -19,10 +19,11 @@ from dataclasses import dataclass, field
 
 import msgspec
 
-from kvstore.client import Client, Compare, Delete, Event, FenceLost, Found, Get, Invalid, Item, Put
+from kvstore.client import Client, Compare, Delete, Event, FenceLost, Found, Get, Invalid, Item, Put, Timeout
 
 MICROSECONDS = 1_000_000
 PAGE_KEYS = 1_000
+CLAIM_SECONDS = 4.0  # less than the pause after a full quota, so that the client reports that refusal at once
 MESSAGE_ID = re.compile(r"[0-9a-f]{32}")  # the partition (2 digits), the time (14) and a random number (16)
 _DUE_KEY = re.compile(rb"([0-9a-f]{14})/([0-9a-f]{32})")
 
@@ -146,15 +147,22 @@ class Partition:
         return []
 
     async def claim(self, kv: Client, entry: Entry, visibility: float) -> Message | None:
-        """Returns None if another consumer was first. The client resends the request until it knows the outcome."""
+        """Returns None if another consumer was first.
+
+        Invariant: a request that may have taken effect is repeated without a time limit, to learn its outcome.
+        """
         attempt = entry.state.attempts + 1
         due, claim = self.hold(entry.id, attempt, f"{kv.random.getrandbits(64):016x}", kv.time() + visibility)
         read = Get(0, self.body_key(entry.id))
-        done = await kv.txn([_unchanged(entry)], [*self._remove(entry), due, claim, read], timeout=math.inf)
-        if done.failed is not None:
+        unchanged, steps = [_unchanged(entry)], [*self._remove(entry), due, claim, read]
+        try:
+            done = await kv.txn(unchanged, steps, timeout=CLAIM_SECONDS)
+        except Timeout:  # only this claim writes its key, so finding it shows that the first request succeeded
+            done = await kv.txn(unchanged, steps, [Get(0, claim.key), read], timeout=math.inf)
+        written, body = done.results[-2:] or (None, None)
+        token = written.mod_revision if isinstance(written, Found) else written
+        if not isinstance(token, int):
             return None
-        token, body = done.results[-2:]
-        assert isinstance(token, int)
         if not isinstance(body, Found):  # an operator deleted the message
             await kv.txn([], [Delete(0, due.key), Delete(0, claim.key)])
             return None

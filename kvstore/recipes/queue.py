@@ -274,7 +274,7 @@ class Queue(Recipe[C]):
         return Source(
             name=self._name.decode(errors="replace"),
             visibility=self._visibility,
-            claim=partial(consumer.claim, kv, None, self._visibility),
+            claim=partial(consumer.claim, kv, None, self._visibility, waits_for_room=False),  # the loop reports it
             extend=queue.extend,
             ack=queue.ack,
             nack=lambda message, error: queue.nack(message, error=error),

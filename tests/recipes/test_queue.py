@@ -7,7 +7,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from kvstore.client import Client, FenceLost, Invalid, Unavailable
+from kvstore.client import Client, FenceLost, Invalid, Timeout, Unavailable
 from kvstore.recipes import ClaimLost, Queue, QueueCounts, tasks
 from kvstore.recipes.partition import Partition, State
 from tests.recipes.simulated import partition, started
@@ -152,6 +152,28 @@ def test_a_cancelled_claim_uses_no_attempt(calls):
         assert claim.cancel()
         message = await queue.claim(1)
         assert message.attempt == 1
+        await queue.ack(message)
+
+
+@pytest.mark.parametrize("first_request", ["applied", "lost", "overtaken"])
+def test_a_claim_with_an_unknown_outcome_is_resolved(monkeypatch, first_request):
+    @simulate
+    async def _(world, kv):
+        queue, txn, others = Queue(kv, "q"), Client.txn, []
+        await queue.enqueue("m")
+
+        async def unanswered(*arguments, **options):
+            monkeypatch.setattr(Client, "txn", txn)
+            if first_request == "applied":
+                await txn(*arguments, **options)
+            elif first_request == "overtaken":
+                others.append(await Queue(kv, "q").claim(0))
+            raise Timeout
+
+        monkeypatch.setattr(Client, "txn", unanswered)
+        (message,) = filter(None, [await queue.claim(0), *others])
+        assert (message.value, message.attempt) == (b"m", 1)
+        await kv.put("fenced", "", fence=message)
         await queue.ack(message)
 
 

@@ -10,11 +10,13 @@ from pathlib import Path
 from urllib.parse import unquote
 
 import pytest
+from prometheus_client import CollectorRegistry
 
-from kvstore.client import Client, Forbidden, Invalid, TooLarge
+from kvstore.client import Client, Forbidden, Invalid, QuotaExceeded, TooLarge
 from kvstore.meta.policy import Grant
 from kvstore.recipes import Election, Lock, Queue, Registry
 from kvstore.testing import ThreadedCluster
+from kvstore.testing.polling import eventually
 from tests.cli.conftest import Kvctl
 from tests.service.secured import credential, secured, token
 
@@ -163,6 +165,36 @@ def test_queue_misuse(kv):
             call()
     queue.ack(message)
     assert queue.claim(0) is None
+
+
+@pytest.mark.slow
+def test_a_full_keyspace_pauses_deliveries_and_says_why(node, caplog):
+    ctl, registry, handled = Kvctl(node.endpoints[0]), CollectorRegistry(), []
+    ctl("keyspaces", "create", "full")
+    ctl("keyspaces", "set", "full", "--quota", "10KiB")
+    with node.sync_client(keyspace="full", timeout=4) as kv:
+        queue = Queue(kv, "q")
+        queue.enqueue(bytes(20_000))
+
+        def is_full():
+            try:
+                kv.put("probe", "")
+            except QuotaExceeded:
+                return True
+            return False
+
+        eventually(is_full, seconds=60)
+        for timeout in (0, 1):
+            with pytest.raises(QuotaExceeded):
+                queue.claim(timeout)
+        assert caplog.text.count("a claim waits, because the keyspace has reached its quota") == 1
+
+        with queue.consume(handled.append, registry=registry):
+            eventually(lambda: "cannot claim a message of queue 'q': the keyspace has reached" in caplog.text)
+            assert registry.get_sample_value("kvstore_consumer_errors_total", {"queue": "q"}) >= 1
+            ctl("keyspaces", "set", "full", "--quota", "1MiB")
+            eventually(lambda: handled)
+        assert [message.attempt for message in handled] == [1]
 
 
 def test_kvctl_queue(node, kv):
