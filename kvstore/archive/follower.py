@@ -289,6 +289,8 @@ class Follower:
             await self._cover()
         finally:
             await tasks.close()
+        if self.caught_up_ms < self._cutoff_ms(self._shared.retain_ms):  # a follower may have pruned that time
+            raise StoreError("checking the cuts took longer than the archive's retention, so their time has expired")
         return heads
 
     async def _cover(self) -> None:
@@ -657,10 +659,13 @@ class Follower:
         newest = await self._blocking(self._claim.require)  # a later follower may retain more
         await self._prune_to(newest.retain_ms)
 
-    async def _prune_to(self, retain_ms: int) -> None:
+    def _cutoff_ms(self, retain_ms: int) -> int:
         now_ms = self._shared.now_ms()  # first, so that `label` notices any jump that this time includes
         self._shared.label()
-        cutoff_ms = retention.cutoff(now_ms, retain_ms, self._shared.pause)
+        return retention.cutoff(now_ms, retain_ms, self._shared.pause)
+
+    async def _prune_to(self, retain_ms: int) -> None:
+        cutoff_ms = self._cutoff_ms(retain_ms)
         pruned = await self._blocking(partial(retention.prune, self._archive, cutoff_ms, swept=self._swept))
         if pruned.files:
             logger.info("pruned: cuts=%d files=%d", pruned.cuts, pruned.files)

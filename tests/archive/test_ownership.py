@@ -430,3 +430,12 @@ async def test_the_time_of_a_slow_cut_on_request_restores_every_keyspace(world):
     at = guest.caught_up_ms
     assert (world.contents(at), world.contents(at, "large")) == ({"a": "1", "z": "1"}, {"k": "1"})
     assert (len(world.shop.live_pins()), len(large.live_pins())) == (1, 1), "the next cut can be an increment"
+
+
+@in_virtual_time
+async def test_a_cut_on_request_names_no_time_that_has_expired_meanwhile(world, monkeypatch):
+    await world.follower(retain=60).start()
+    await world.follower().cut()
+    monkeypatch.setattr(guest := world.follower(), "repair", lambda _on_read: asyncio.sleep(61))
+    with pytest.raises(StoreError, match="their time has expired"):
+        await guest.cut()
