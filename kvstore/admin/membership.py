@@ -93,17 +93,20 @@ class MembershipAdmin:
 
     # -- on any node -------------------------------------------------------------------------------------------------
 
-    async def members(self) -> list[documents.Member]:
-        rows, health = await self._current_rows(), self._environment.health
+    async def members(self, *, seconds: float | None = None) -> list[documents.Member]:
+        rows, health = await self._current_rows(seconds), self._environment.health
         ailments = {node: list(one.ailments) for node, one in health.peers.items()}
         ailments[self._environment.node] = list(health.record.ailments)
         return [row | {"ailments": ailments.get(row["node_id"])} for row in rows]
 
-    async def _current_rows(self) -> list[documents.Member]:
+    async def _current_rows(self, seconds: float | None = None) -> list[documents.Member]:
         """A node without the records fetches them, and falls back to its last copy."""
         records = self._node.local_records()
         if records is None:
-            records = await self._fetch_records()
+            try:
+                records = await asyncio.wait_for(self._fetch_records(), seconds)
+            except TimeoutError:
+                records = self._fetched
         return self._member_rows(records)
 
     def member_counts(self) -> dict[str, float]:

@@ -297,8 +297,8 @@ class NodeAdmin:
 
     # -- see admin/membership ----------------------------------------------------------------------------------------
 
-    async def members(self) -> list[documents.Member]:
-        return await self._membership.members()
+    async def members(self, *, seconds: float | None = None) -> list[documents.Member]:
+        return await self._membership.members(seconds=seconds)
 
     def member_counts(self) -> dict[str, float]:
         return self._membership.member_counts()

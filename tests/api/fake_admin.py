@@ -276,7 +276,7 @@ class FakeAdmin:
     def status(self) -> dict[str, Any]:
         return status()
 
-    async def members(self) -> list[dict[str, Any]]:
+    async def members(self, *, seconds: float | None = None) -> list[dict[str, Any]]:
         return [
             {
                 "name": name,

@@ -204,7 +204,7 @@ class SampleAdmin(FakeAdmin):
         self.observation.census = census  # type: ignore[method-assign]
         self.observation.recorded = cluster.events
 
-    async def members(self) -> list[dict[str, Any]]:
+    async def members(self, *, seconds: float | None = None) -> list[dict[str, Any]]:
         return self.cluster.members()
 
 

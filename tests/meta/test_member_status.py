@@ -49,6 +49,11 @@ def test_table(records: Records | None, state: MemberState | None, reported: str
     assert sum(count_states(rows).values()) == len(rows)
 
 
+def test_without_records_a_former_node_is_not_listed_beside_its_successor() -> None:
+    rows = census(None, [view(LEFT), view(ALIVE, node="f" * 32)], 100.0)
+    assert [(row["name"], row["state"]) for row in rows] == [("n1", "alive")]
+
+
 def test_what_gossip_says_of_a_node_is_newer_than_its_record() -> None:
     (row,) = census(BOUND, [view(ALIVE)], 100.0)
     assert (row["address"], row["labels"], row["version"]) == ("new:1", {"zone": "a"}, "0.2")

@@ -17,6 +17,7 @@ import contextlib
 import logging
 from collections import deque
 from collections.abc import Awaitable, Callable, Mapping, Sequence
+from functools import partial
 from typing import Generic, TypeVar
 
 from aiohttp import web
@@ -40,7 +41,8 @@ WAITING_MAX = 6  # messages; about as many seconds
 BEAT_SECONDS = 1.0
 MAP_SECONDS = 0.2  # minimum interval between maps; see _map_pause
 MAP_SHARDS_A_SECOND = 10_000
-GATHER_SECONDS_MAX = 0.6  # the cluster summary and node stats have shorter timeouts of their own
+GATHER_SECONDS_MAX = 0.6  # every source has a shorter timeout of its own
+RECORDS_SECONDS_MAX = 0.4  # a frozen peer must not keep the members' states out of an update
 SERIES_MAX = 300  # chart points sent to a new subscriber
 
 T = TypeVar("T")
@@ -109,7 +111,7 @@ class EventFeed:
         self._clock = SystemClock()
         self._maps = MapMaker()
         self._meter = RateMeter()
-        self._members: Source[list[documents.Member]] = Source(admin.members, [])
+        self._members: Source[list[documents.Member]] = Source(partial(admin.members, seconds=RECORDS_SECONDS_MAX), [])
         self._census: Source[documents.Census | None] = Source(admin.observation.census, None)
         self._pulses: Source[dict[str, documents.Pulse | None]] = Source(admin.observation.pulses, {})
         self._series: deque[documents.ChartPoint] = deque(maxlen=SERIES_MAX)
@@ -158,6 +160,7 @@ class EventFeed:
         self._last.clear()
         self._version = -1
         self._meter.forget()
+        self._members.value = []  # it may be days old
         events = self._admin.observation.events(0)
         self._last_event = events[-1]["number"] if events else 0
         self._task = asyncio.get_running_loop().create_task(self._run(), name="events")

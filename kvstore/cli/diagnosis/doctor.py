@@ -133,7 +133,7 @@ def _skipped(evidence: Evidence) -> Iterator[Finding]:
 
 def _show(evidence: Evidence, findings: Sequence[Finding]) -> None:
     observed = evidence.observed
-    shards = counted(len(evidence.groups), "shard")
+    shards = counted(len(evidence.groups or observed.shards), "shard")
     nodes = f"{observed.nodes_up} of {len(observed.nodes)} nodes alive" if observed.nodes else "members unknown"
     click.echo(f"{nodes}, {shards}, seen from {observed.endpoint}")
     for finding in findings:

@@ -91,6 +91,8 @@ class Evidence:
     @property
     def groups(self) -> list[ShardSeen]:
         """The shards, after the meta group if that is known. It has no route, so only its replicas describe it."""
+        if not self.observed.nodes:  # an older node may send no members, and every replica would then seem to be down
+            return []
         if self.meta is None:
             return self.observed.shards
         replicas, epoch = self.meta["replicas"], self.meta["epoch"]
@@ -300,7 +302,7 @@ def gaps(observed: Observed) -> list[Skipped]:
     if not observed.beat["driver"]:
         skipped.append(Skipped(("draining", "operators_failed"), "the placement driver did not answer"))
     if error := observed.beat["members_error"]:
-        skipped.append(Skipped(("node_down",), f"the member list is not current: {error}"))
+        skipped.append(Skipped(("node_down", *OF_REPLICAS), f"the member list is not current: {error}"))
     if "keyspaces" not in observed.beat:
         why = f"version {observed.hello['version']} does not report the keyspaces' load"
         skipped.append(Skipped(("overloaded",), why, "upgrade to 0.4: docs/upgrades.md"))
