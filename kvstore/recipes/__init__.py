@@ -13,7 +13,7 @@ from kvstore.recipes.lock import Lock
 from kvstore.recipes.partition import ClaimLost, Message
 from kvstore.recipes.queue import DeadLetter, Queue, QueueCounts
 from kvstore.recipes.registry import Registration, Registry
-from kvstore.recipes.ticket import LockLost, LockTimeout
+from kvstore.recipes.ticket import JoinTimeout, LockLost, LockTimeout
 from kvstore.recipes.view import View
 
 __all__ = [
@@ -21,6 +21,7 @@ __all__ = [
     "ConsumerLoop",
     "DeadLetter",
     "Election",
+    "JoinTimeout",
     "Leader",
     "Lock",
     "LockLost",

@@ -49,6 +49,10 @@ class LockTimeout(Timeout):
     """The lock was not acquired, or the election not won, within the timeout."""
 
 
+class JoinTimeout(LockTimeout):
+    """The contender could not even join the queue, so it does not know whether another holds the lock."""
+
+
 class LockLost(Conflict):
     """A waiter lost its place in the queue, because its lease ended or its key was deleted."""
 
@@ -97,6 +101,9 @@ class Ticket:
             self._watching.result()
         if self.lost:  # checked last: the process may have been paused since the grant
             raise LockLost("the waiter lost its place: its lease ended, or its key was deleted")
+        if not self.token:
+            cause = "the cluster may be unreachable, or the keyspace at its quota or rate limit"
+            raise JoinTimeout(f"the queue could not be joined in time: {cause}", definite=True)
         if not self._granted.done():
             raise LockTimeout(f"not acquired within {timeout:g} s", definite=True)
 

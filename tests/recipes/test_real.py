@@ -110,6 +110,13 @@ def test_kvctl_exit_codes(node, kv, tmp_path):
     assert kv.count(prefix="codes") == 0
 
 
+@pytest.mark.slow
+def test_kvctl_does_not_take_an_outage_for_a_held_lock(monkeypatch):
+    monkeypatch.setattr("kvstore.recipes.ticket.REQUEST_SECONDS", 0.2)
+    said = Kvctl("127.0.0.1:1").error("lock", "codes", "--wait", "0", "--", "true", exit_code=1)
+    assert "UNAVAILABLE: the queue could not be joined" in said
+
+
 @contextmanager
 def locking(node, script):
     """The scripts wait by reading standard input, so they end with the block."""

@@ -9,7 +9,7 @@ import pytest
 
 from kvstore.base.key_groups import group_of
 from kvstore.client import Compacted, FenceLost, SessionExpired, Watch
-from kvstore.recipes import Election, Lock, LockLost, LockTimeout, Registry, tasks, ticket
+from kvstore.recipes import Election, JoinTimeout, Lock, LockLost, LockTimeout, Registry, tasks, ticket
 from tests.recipes.simulated import partition, started
 from tests.service.watch_world import run
 
@@ -71,7 +71,7 @@ def test_any_name_is_one_key_group_and_independent_of_others(simulate):
                 assert (name + b"/{lock}").startswith(group_of(lock.key))
                 with pytest.raises(LockTimeout) as raised:
                     await Lock(kv, name, lease=lease).acquire(0)
-                assert raised.value.definite
+                assert raised.value.definite and raised.type is LockTimeout
             assert await kv.count() == len(names)
 
 
@@ -97,7 +97,7 @@ def test_a_partition_during_join_or_release_leaves_no_key_under_a_shared_lease(s
         async with kv.lease(120) as lease:
             async with Lock(kv, "a", lease=lease):
                 cut = await started(partition(world, 20))
-                with pytest.raises(LockTimeout):
+                with pytest.raises(JoinTimeout):
                     await Lock(kv, "b", lease=lease).acquire(1)
             assert not cut.done()
             await asyncio.sleep(15)

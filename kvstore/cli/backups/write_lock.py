@@ -58,7 +58,7 @@ async def writing(target: Target, backend: Backend, url: str, rest: Rest | None 
 def _locked(target: Target, url: str, rest: Rest | None, file_url: str) -> Iterator[Callable[[], None]]:
     """Blocks. Each lock has its own client, so it survives neither its commit nor a replaced cluster."""
     from kvstore.client import SyncClient  # deferred, to keep startup fast
-    from kvstore.recipes import Lock, LockTimeout
+    from kvstore.recipes import JoinTimeout, Lock, LockTimeout
 
     addresses = rest.endpoints if rest else target.addresses
     target = replace(target.for_children(), keyspace=LOCK_KEYSPACE, addresses=addresses)
@@ -69,6 +69,8 @@ def _locked(target: Target, url: str, rest: Rest | None, file_url: str) -> Itera
             stack.enter_context(kv).run(lambda _: _create_keyspace(target))
             name = hashlib.sha256(file_url.encode()).hexdigest()
             lock = stack.enter_context(Lock(kv, name, LOCK_SECONDS, timeout=WAIT_SECONDS))
+        except JoinTimeout as error:
+            raise StoreError(f"{file_url}: cannot take its lock: {error.message}") from None
         except LockTimeout:
             raise StoreError(f"{file_url}: another writer has held its lock for {WAIT_SECONDS:g} s") from None
         except (KVError, CommandFailed) as error:

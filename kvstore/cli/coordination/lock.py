@@ -152,10 +152,12 @@ async def _supervise(held: Lock[Client], job: Job, interval: float) -> int:
 
 async def _acquire(held: Lock[Client]) -> None:
     from kvstore.client import KVError
-    from kvstore.recipes import LockLost, LockTimeout
+    from kvstore.recipes import JoinTimeout, LockLost, LockTimeout
 
     try:
         await held.acquire()
+    except JoinTimeout as error:  # scripts take exit code 4 to mean that another holder runs the job
+        raise CommandFailed("UNAVAILABLE", error.message, hint="The command did not run. Run kvctl doctor.") from None
     except LockTimeout as error:
         raise CommandFailed("LOCK_TIMEOUT", f"the lock was {error.message}", exit_code=failure.CONFLICT) from None
     except LockLost as error:
