@@ -200,6 +200,9 @@ class Rest:
                 self.try_last(endpoint)
             except (aiohttp.ClientError, TimeoutError, OSError) as error:
                 self.try_last(endpoint)  # it may accept and never answer
+                if reading and self.freezes.was_frozen(endpoint):
+                    errors.append(error)
+                    continue
                 message = f"no answer from {endpoint}: {describe(error)}"
                 if reading:
                     raise CommandFailed("TIMEOUT", message) from None

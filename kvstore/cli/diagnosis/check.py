@@ -12,6 +12,7 @@ import click
 from kvstore.base import documents
 from kvstore.base.ids import META_SHARD
 from kvstore.base.limits import SNAPSHOT_SECONDS_MAX
+from kvstore.base.tasks import Tasks
 from kvstore.cli import failure
 from kvstore.cli.failure import CommandFailed
 from kvstore.cli.render import counted, print_json
@@ -46,10 +47,15 @@ async def check(target: Target, shards: tuple[int, ...]) -> None:
     """
     reports = []
     async with target.rest(seconds=CHECK_SECONDS) as rest:
-        async for report in _check_each(rest, shards) if shards else _check_all(target, rest):
-            reports.append(report)
-            if not target.json:
-                _show(report)
+        tasks = Tasks()
+        tasks.spawn(rest.watch_for_freezes())  # a check may take an hour, so its timeout cannot detect them
+        try:
+            async for report in _check_each(rest, shards) if shards else _check_all(target, rest):
+                reports.append(report)
+                if not target.json:
+                    _show(report)
+        finally:
+            await tasks.close()
     totals = Counter(report["status"] for report in reports if report["shard"] is not None)
     if target.json:
         print_json(reports)
@@ -70,18 +76,30 @@ async def _check_each(rest: Rest, shards: Sequence[int]) -> AsyncIterator[Outcom
 async def _check_all(target: Target, rest: Rest) -> AsyncIterator[Outcome]:
     """Also checks the shards that split off meanwhile, and reports the keys for which no shard is known."""
     done: set[int] = set()
+    quick = target.rest()  # reopened for each request, but it remembers which endpoints to try last
     for rounds_left in range(ROUNDS_MAX, -1, -1):
-        async with target.rest() as quick:
+        async with quick:
             routes = await quick.get("/v1/routes", documents.Routes)
         if not (new := sorted({META_SHARD, *(route["id"] for route in routes["shards"])} - done)):
             break
         done.update(new)
+        down = _without_running_replica(routes)
         for shard in new:
-            yield await _check(rest, shard, keep_going=True) if rounds_left else _incomplete(shard, "it is too new")
-    async with target.rest() as quick:
+            if shard in down:  # a frozen node would accept the request, and never answer
+                yield _incomplete(shard, "none of its replicas is on a running node")
+            else:
+                yield await _check(rest, shard, keep_going=True) if rounds_left else _incomplete(shard, "it is too new")
+    async with quick:
         status = await quick.get("/v1/status", documents.Status)
     for name in status.get("incomplete_keyspaces", ()):
         yield _incomplete(None, f"some keys of keyspace {name} have no known replica on a running node")
+
+
+def _without_running_replica(routes: documents.Routes) -> set[int]:
+    """A route that a node knows only from gossip may list no replicas at all."""
+    alive = {node["name"] for node in routes["nodes"]}
+    holders = {route["id"]: {one["node"] for one in route["replicas"]} for route in routes["shards"]}
+    return {shard for shard, names in holders.items() if names and names.isdisjoint(alive)}
 
 
 def _incomplete(shard: int | None, error: str) -> Unchecked:
