@@ -296,12 +296,24 @@ class Follower:
     async def _cover(self) -> None:
         """Check or cut the keyspaces again if any was last seen before `caught_up_ms`.
 
-        Invariant: a gap begins where its keyspace was last seen, so no later gap includes `caught_up_ms`.
+        Invariant: a gap begins where its keyspace was last seen, so no later gap includes `caught_up_ms`. One
+                   that this second round finds may include it, and then fails the request.
         """
         at_ms = self.caught_up_ms
-        if any(writer.known_ms() < at_ms for writer in self._writers.values()):
-            await self.catch_up()
-            self.caught_up_ms = at_ms
+        behind = {series: writer.head for series, writer in self._writers.items() if writer.known_ms() < at_ms}
+        if not behind:
+            return
+        await self.catch_up()
+        self.caught_up_ms = at_ms
+        for series, earlier in behind.items():
+            head = self._writers[series].head if series in self._writers else None
+            if head and earlier and head.base > earlier.number:  # only a base can follow a gap
+                await self._blocking(partial(self._require_no_gap, series, at_ms))
+
+    def _require_no_gap(self, series: str, at_ms: int) -> None:
+        for span in self._archive.spans_of(self._archive.series(series)):
+            if (gap := span.gap) and gap.from_ms < at_ms < (gap.to_ms or math.inf):
+                raise StoreError(f"keyspace {span.keyspace.name} got a gap during the cut ({gap.reason}); cut again")
 
     async def _outwait(self) -> None:
         """Until any later cut gets a time after `caught_up_ms`. Otherwise that time could restore later writes."""

@@ -9,6 +9,7 @@ import pytest
 from kvstore.archive import cuts, retention
 from kvstore.archive.catalog import Archive
 from kvstore.archive.view import ArchiveView
+from kvstore.backup.store import StoreError
 from tests.archive.handmade import STEP_MS
 from tests.archive.model_cluster import World, failing, in_virtual_time, running
 from tests.archive.samples import HOUR_MS, NAMES, at, cluster, ctl, made, offline  # noqa: F401
@@ -164,3 +165,23 @@ async def test_the_time_of_a_requested_cut_stays_restorable_before_a_gap(is_busy
     assert any(span.gap for span in world.archive.spans())
     assert world.contents(guest.caught_up_ms)["a"] == "1"
     assert world.contents(guest.caught_up_ms, "slow") == {}
+
+
+@in_virtual_time
+async def test_a_requested_cut_fails_if_a_gap_opens_at_its_time():
+    world = World()
+    world.cluster.create("slow")
+    take, guest = world.cluster.take, world.follower()
+
+    async def delayed(name, ttl_ms):
+        if name == "slow":
+            await asyncio.sleep(1)
+        return await take(name, ttl_ms)
+
+    async def lose_history(_on_read):
+        world.shop.put(a="lost")
+        world.shop.pins.clear()
+
+    world.cluster.take, guest.repair = delayed, lose_history
+    with pytest.raises(StoreError, match="keyspace shop got a gap during the cut"):
+        await guest.cut()
