@@ -19,6 +19,7 @@ from tests.api.sample_cluster import SampleCluster, SampleRouter
 
 def observe(cluster: SampleCluster, **changed: Any) -> Observed:
     """Return kvctl's view of the cluster after two status updates. `changed` overrides fields of the updates."""
+    members = [row | {"labels": {"zone": "a"}} for row in cluster.members()]  # its replicas ignore its zones
     router, meter = SampleRouter(cluster), RateMeter()
     feed = Feed("http://127.0.0.1:7001", [])
     greeting = {"node": "n1", "cluster": "c0ffee", "version": "0.5.0", "writes": False, "at_ms": 0}
@@ -34,7 +35,7 @@ def observe(cluster: SampleCluster, **changed: Any) -> Observed:
             "driver_ready": True,
             "driver_error": "",
             "members_error": "",
-            "nodes": node_rows(cluster.members(), pulses, census, rates),
+            "nodes": node_rows(members, pulses, census, rates),
             "heat": heat([route.id for route in router.routing().routes], census, pulses.values()),
             "operators": census["operators"],
             "keyspaces": [],

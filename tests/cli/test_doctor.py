@@ -364,6 +364,22 @@ def test_shards_that_depend_on_one_host_are_reported() -> None:
     assert found("xxyy", meta=(0, 1, 2)) == [(REMARK, "2 shards (1, 2) would have no majority without host x")]
 
 
+def test_a_shard_that_depends_on_one_of_three_zones() -> None:
+    def found(zones: str, meta: tuple[int, ...]) -> list[str]:
+        seen = evidence(SampleCluster(nodes=5))
+        names = list(seen.observed.nodes)
+        for node, zone in zip(seen.observed.nodes.values(), zones, strict=True):
+            node.row = {**node.row, "labels": {"zone": zone}}
+        del seen.observed.shards[1:]
+        seen.observed.shards[0].voters = names[:3]
+        seen.meta = meta_on(*(names[place] for place in meta))
+        return [one.what for one in diagnose(seen) if one.check in ("zone_majority", "under_replicated")]
+
+    assert found("abcaa", meta=(0, 1, 2, 3, 4)) == ["shard 1 would have no majority without zone a"]
+    assert found("abcaa", meta=(0, 1, 2)) == found("abcab", meta=(0, 1, 2, 3, 4)) == []
+    assert found("ababa", meta=(0, 1, 2, 3, 4)) == [], "two zones leave no choice"
+
+
 def test_nodes_on_one_machine_need_a_common_host_label() -> None:
     def found(machines: str, hosts: str) -> list[tuple[str, str]]:
         seen = evidence(SampleCluster(nodes=3))

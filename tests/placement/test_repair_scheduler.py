@@ -110,6 +110,11 @@ def test_a_manually_added_learner_has_time_for_a_large_snapshot(seconds: int, ex
         ({"nodes": "abcd"}, "abc", ""),  # four voters tolerate no more losses than three
         ({"nodes": "abcde"}, "abc", "+d ^d"),
         ({"nodes": "abcdef"}, "abcde", ""),
+        ({"nodes": "abcde", "zones": "xyzxx"}, "abc", ""),  # five would give x the majority
+        ({"nodes": "abcde", "zones": "xyzxx"}, "abcde", "-e"),
+        ({"nodes": "abcde", "zones": "xyzxx"}, "abcd", "-d"),
+        ({"nodes": "abcde", "zones": "xyzxy"}, "abc", "+d ^d"),
+        ({"nodes": "abcde", "zones": "xyxyx"}, "abc", "+d ^d"),  # with two zones, three are no better
         ({"nodes": "abcdef", "lost": "e"}, "abcde", "+f ~f-e"),
         ({"nodes": "abcde", "lost": "e"}, "abcde", ""),  # no replacement, and four would tolerate no more losses
         ({"nodes": "abcde", "lost": "de"}, "abcd", "-d"),  # three voters tolerate the loss of e; these four do not

@@ -102,6 +102,7 @@ def diagnose(evidence: Evidence) -> list[Finding]:
         doctor_capacity.key_groups,
         doctor_setup.shared_hosts,
         doctor_setup.host_majorities,
+        doctor_setup.zone_majorities,
         doctor_setup.mixed_versions,
         doctor_setup.security,
         doctor_setup.desired_state,

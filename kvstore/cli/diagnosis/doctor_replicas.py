@@ -110,8 +110,11 @@ def missing_replicas(evidence: Evidence) -> Iterator[Finding]:
     """Shards that have a quorum but fewer live replicas than the replication factor."""
     observed, settings = evidence.observed, evidence.settings
     nodes = [
-        NodeView(id=name, name=name, host=node.row["labels"].get("host", ""), draining=node.row["draining"])
+        NodeView(
+            id=name, name=name, zone=labels.get("zone", ""), host=labels.get("host", ""), draining=node.row["draining"]
+        )
         for name, node in observed.nodes.items()
+        for labels in [node.row["labels"]]
     ]
     members = homes(nodes)
     stuck = {shard.id for shard in without_quorum(evidence)}

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 
 from kvstore.cli.diagnosis.evidence import (
     REMARK,
@@ -61,13 +61,8 @@ def shared_hosts(evidence: Evidence) -> Iterator[Finding]:
 def host_majorities(evidence: Evidence) -> Iterator[Finding]:
     """Shards with several voters on one host, and no majority without them. Fewer than three hosts leave no choice."""
     hosts = {node.name: node.row["labels"].get("host") or node.name for node in evidence.observed.nodes.values()}
-    exposed: dict[str, list[ShardSeen]] = {}
-    for shard in evidence.groups:
-        for host, voters in Counter(hosts.get(name, name) for name in dict.fromkeys(shard.voters)).items():
-            if voters > 1 and 2 * voters >= len(shard.voters):
-                exposed.setdefault(host, []).append(shard)
     count = len(set(hosts.values()))
-    for host, shards in sorted(exposed.items()):
+    for host, shards in _majorities(evidence, hosts):
         avoidable = any(count * ((len(shard.voters) - 1) // 2) >= len(shard.voters) for shard in shards)
         yield Finding(
             check="host_majority",
@@ -78,6 +73,32 @@ def host_majorities(evidence: Evidence) -> Iterator[Finding]:
             else f"{counted(count, 'host')} cannot keep these replicas apart",
             next=["kvctl operators", "kvctl members"] if avoidable else ["kvstore serve --join ...  # on another host"],
         )
+
+
+def zone_majorities(evidence: Evidence) -> Iterator[Finding]:
+    """Likewise for zones, if there are enough to survive the loss of one."""
+    zones = {node.name: node.row["labels"].get("zone", "") for node in evidence.observed.nodes.values()}
+    if len(set(zones.values())) < 3:
+        return
+    for zone, shards in _majorities(evidence, zones):
+        named = f"zone {zone}" if zone else "the nodes that have no zone"
+        yield Finding(
+            check="zone_majority",
+            level=WARNING,
+            what=f"{shards_named(shards)} would have no majority without {named}",
+            why="placement moves the replicas apart once the other zones have enough hosts that are up and have room",
+            next=["kvctl operators", "kvstore serve --join ... --labels zone=NAME  # in another zone"],
+        )
+
+
+def _majorities(evidence: Evidence, places: Mapping[str, str]) -> list[tuple[str, list[ShardSeen]]]:
+    """The hosts or zones that have several of a shard's voters, and without which it has no majority."""
+    exposed: dict[str, list[ShardSeen]] = {}
+    for shard in evidence.groups:
+        for place, voters in Counter(places.get(name, name) for name in dict.fromkeys(shard.voters)).items():
+            if voters > 1 and 2 * voters >= len(shard.voters):
+                exposed.setdefault(place, []).append(shard)
+    return sorted(exposed.items())
 
 
 def mixed_versions(evidence: Evidence) -> Iterator[Finding]:

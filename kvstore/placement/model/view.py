@@ -488,10 +488,13 @@ def meta_voters_wanted(nodes: Collection[NodeView]) -> int:
     """The meta group's target voter count. Draining nodes count toward three voters, but not toward five.
 
     Five voters need five hosts. On fewer, one host could hold three of them, or two of the four that the group has
-    while it grows or shrinks.
+    while it grows or shrinks. Three voters in three zones survive the loss of a zone, so five must too: with that many
+    zones, only two hosts of each count.
     """
-    staying = {node.host or node.id for node in nodes if not node.draining and node.health != Health.REMOVED}
-    return min(meta_voters(homes(nodes)), max(3, meta_voters(len(staying))))
+    staying = {node.host or node.id: node.zone for node in nodes if not node.draining and node.health != Health.REMOVED}
+    zones = Counter(staying.values())
+    places = sum(min(2, hosts) for hosts in zones.values()) if len(zones) >= 3 else len(staying)
+    return min(meta_voters(homes(nodes)), max(3, meta_voters(places)))
 
 
 def _topology(node: NodeView) -> tuple[object, ...]:
