@@ -27,6 +27,7 @@ THIRD_PARTY_OPTIONS = {
     "--profile",
     "--path-as-is",
     "--keys-only",
+    "--initial-advertise-peer-urls",
     "--delete-emptydir-data",
     "--no-hooks",
     "--force-conflicts",

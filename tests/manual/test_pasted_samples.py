@@ -38,7 +38,7 @@ GUIDES = (
 )
 STORED = {
     "queues.md": {"shipped/17": b"yes"},
-    "recipes.md": {"jobs/status": b"running", "scheduler/plan": b"nightly"},
+    "recipes.md": {"jobs/report/status": b"running", "scheduler/plan": b"nightly"},
     "transactions.md": {"alice": b"70", "zoe": b"30"},
 }
 
