@@ -22,6 +22,7 @@ from kvstore.meta import bootstrap as founding
 from kvstore.meta.bootstrap import Founding, FoundingState, founding_shards
 from kvstore.placement.model.observed import NodeView, shard_view
 from kvstore.placement.model.view import View
+from kvstore.placement.schedulers.repair import repair
 from kvstore.placement.schedulers.spread import spread
 from kvstore.replica.membership import FOUNDERS_IDS_MAX
 from kvstore.storage.protocol import NodeIdentity
@@ -235,10 +236,12 @@ def test_the_first_shards_are_soon_spread_over_zones(zones: str) -> None:
         view.put_node(NodeView(id=node, name=name, zone=zone))
     for descriptor, _ in founding_shards(founders):
         view.put_shard(shard_view(descriptor, leader=descriptor.replicas[0].node))
-    assert META_SHARD in view.crowded
+    assert META_SHARD in view.crowded or META_SHARD in view.unhealthy  # three voters, if five cannot be spread
+    settle(view, repair)
     settle(view, spread)
-    assert not view.crowded
+    assert not view.crowded and not view.unhealthy
     for shard in view.shards.values():
+        assert 2 * max(Counter(view.nodes[node].zone for node in shard.voters).values()) < len(shard.voters)
         assert view.crowding(shard.voters) == view.least_crowding(view.wanted(shard))
 
 
