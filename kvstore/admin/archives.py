@@ -17,7 +17,7 @@ import msgspec
 from kvstore.admin import calls
 from kvstore.admin.access import NodeAccess
 from kvstore.base import documents
-from kvstore.base.errors import Conflict, DamagedRecord, NotFound, NotLeader, UpgradePending
+from kvstore.base.errors import Conflict, DamagedRecord, NotFound, NotLeader
 from kvstore.base.ids import META_SHARD
 from kvstore.base.versions import Feature
 from kvstore.host.driver import HostDriver
@@ -101,9 +101,7 @@ class ArchiveAdmin:
 
     def _require(self, feature: Feature) -> None:
         """An older meta leader does not know the operations."""
-        version = self._environment.cluster_version
-        if not version.allows(feature):
-            raise UpgradePending(version.refusal(feature))
+        self._environment.cluster_version.require(feature)
 
     def _rows(self, meta: ShardState) -> list[documents.Archive]:
         names = {number: name for name, number in self._numbers().items()}

@@ -23,7 +23,7 @@ from kvstore.admin.keyspaces import KeyspaceAdmin
 from kvstore.admin.policy import PolicyAdmin
 from kvstore.admin.rpc import AdminCall, R
 from kvstore.base import documents
-from kvstore.base.errors import Conflict, Forbidden, Invalid, Timeout, Unavailable, UpgradePending
+from kvstore.base.errors import Conflict, Forbidden, Invalid, Timeout, Unavailable
 from kvstore.base.ids import META_SHARD
 from kvstore.base.limits import BATCH_OPERATIONS_MAX, KIB
 from kvstore.base.policy_document import CredentialEntry, NewCredential, PolicyDocument, TenantEntry
@@ -153,9 +153,7 @@ class CredentialAdmin:
             )
 
     def _require_expiry_support(self) -> None:
-        version = self._environment.cluster_version
-        if not version.allows(Feature.CREDENTIAL_EXPIRY):
-            raise UpgradePending(version.refusal(Feature.CREDENTIAL_EXPIRY))
+        self._environment.cluster_version.require(Feature.CREDENTIAL_EXPIRY)
 
     async def _read(self) -> Policy:
         """The leader's policy, which is empty until an upgrade from 0.2 has finished."""

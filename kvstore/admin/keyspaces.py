@@ -22,7 +22,7 @@ from kvstore.admin.keyspace_lookups import KeyspaceLookups
 from kvstore.admin.peer_api import PeerClient
 from kvstore.admin.policy import PolicyAdmin
 from kvstore.base import documents
-from kvstore.base.errors import Conflict, Invalid, KVError, NotFound, NotLeader, Unavailable, UpgradePending
+from kvstore.base.errors import Conflict, Invalid, KVError, NotFound, NotLeader, Unavailable
 from kvstore.base.ids import DEFAULT_KEYSPACE_NAME, META_SHARD
 from kvstore.base.versions import Feature
 from kvstore.host.driver import HostDriver
@@ -129,9 +129,7 @@ class KeyspaceAdmin:
         return number
 
     def _require(self, feature: Feature) -> None:
-        version = self._host.environment.cluster_version
-        if not version.allows(feature):
-            raise UpgradePending(version.refusal(feature))
+        self._host.environment.cluster_version.require(feature)
 
     # -- on the meta leader ------------------------------------------------------------------------------------------
 

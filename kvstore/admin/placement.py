@@ -20,7 +20,7 @@ from kvstore.admin.catch_up import CatchUp
 from kvstore.admin.keyspaces import KeyspaceAdmin
 from kvstore.admin.rpc import AdminCall, R
 from kvstore.base import documents
-from kvstore.base.errors import Invalid, KVError, NotFound, NotLeader, Unavailable, UpgradePending
+from kvstore.base.errors import Invalid, KVError, NotFound, NotLeader, Unavailable
 from kvstore.base.ids import META_SHARD
 from kvstore.base.versions import Feature
 from kvstore.host.driver import HostDriver
@@ -168,9 +168,7 @@ class PlacementAdmin:
 
     def require_hosts(self) -> bool:
         """Return True, or raise Unavailable if the meta leader may be too old to act on a host."""
-        version = self._host.environment.cluster_version
-        if not version.allows(Feature.HOSTS):
-            raise UpgradePending(version.refusal(Feature.HOSTS))
+        self._host.environment.cluster_version.require(Feature.HOSTS)
         return True
 
     async def settings(self) -> documents.Settings:

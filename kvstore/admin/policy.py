@@ -20,7 +20,7 @@ import msgspec
 from kvstore.admin import calls
 from kvstore.admin.access import NodeAccess
 from kvstore.admin.peer_api import PeerClient
-from kvstore.base.errors import KVError, NotLeader, Unavailable, UpgradePending
+from kvstore.base.errors import KVError, NotLeader, Unavailable
 from kvstore.base.ids import META_SHARD
 from kvstore.base.versions import Feature
 from kvstore.meta.member_status import Gossip
@@ -98,9 +98,7 @@ class PolicyAdmin:
         return self._environment.clock.boot_ms() + CONFIRMED_MS * self._environment.config.timeout_scale
 
     def _require_version(self) -> None:
-        version = self._environment.cluster_version
-        if not version.allows(Feature.POLICY):
-            raise UpgradePending(version.refusal(Feature.POLICY))
+        self._environment.cluster_version.require(Feature.POLICY)
 
     def _leader_state(self) -> ShardState:
         replica = self._node.led(META_SHARD)

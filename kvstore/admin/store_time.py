@@ -21,7 +21,7 @@ from kvstore.admin.access import NodeAccess
 from kvstore.admin.peer_api import PeerClient
 from kvstore.admin.policy import PolicyAdmin
 from kvstore.base import documents
-from kvstore.base.errors import Conflict, KVError, Timeout, Unavailable, UpgradePending
+from kvstore.base.errors import Conflict, KVError, Timeout, Unavailable
 from kvstore.base.ids import META_SHARD
 from kvstore.base.time_corrections import CORRECTIONS_MAX, Correction, Corrections
 from kvstore.base.times import format_ms
@@ -125,9 +125,7 @@ class StoreTimeAdmin:
         return self._describe(survey) | {"corrected": True}
 
     def _require_version(self) -> None:
-        version = self._environment.cluster_version
-        if not version.allows(Feature.TIME_CORRECTION):
-            raise UpgradePending(version.refusal(Feature.TIME_CORRECTION))
+        self._environment.cluster_version.require(Feature.TIME_CORRECTION)
 
     async def _settled(self, corrected: int = 0) -> _Survey:
         loop = asyncio.get_running_loop()

@@ -13,7 +13,7 @@ from kvstore.admin.policy import PolicyAdmin
 from kvstore.admin.tenant_reports import TenantReports
 from kvstore.admin.tenant_usage import Meter
 from kvstore.base import documents
-from kvstore.base.errors import Invalid, NotFound, Overloaded, Timeout, Unavailable, UpgradePending
+from kvstore.base.errors import Invalid, NotFound, Overloaded, Timeout, Unavailable
 from kvstore.base.ids import META_SHARD
 from kvstore.base.policy_document import FIXED_SETTINGS
 from kvstore.base.rate_limit import Throttle
@@ -89,8 +89,7 @@ class TenantAdmin:
         feature = Feature.HISTORY if changes.keys() & {"history_seconds", "history_bytes"} else Feature.POLICY
         if "disarm" in changes:
             feature = Feature.ALARMS
-        if not version.allows(feature):  # an older meta leader does not know the operation
-            raise UpgradePending(version.refusal(feature))
+        version.require(feature)  # an older meta leader does not know the operation
         try:
             return await self._node.at_leader(META_SHARD, calls.set_tenant(name=name, changes=dict(changes)))
         except Unavailable as error:  # also stands for a lost response

@@ -27,7 +27,7 @@ from kvstore.base.limits import KEYSPACE_PREFIX_BYTES
 from kvstore.base.shards import keyspace_range
 
 STUCK_SECONDS = 60.0  # give up after this long without a new piece
-SILENT_SECONDS = 5.0  # without a new piece, before the user is told why
+SILENT_SECONDS = 5.0  # without a new piece, before the cause is reported
 TRIES = 4  # per piece, before the keyspaces are listed again: it may be of one that was deleted
 PAUSE_SECONDS = 0.3
 RESTARTS = 2  # per keyspace and run

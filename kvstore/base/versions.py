@@ -16,6 +16,7 @@ from collections.abc import Callable, Mapping
 from enum import StrEnum
 
 from kvstore import __version__
+from kvstore.base.errors import UpgradePending
 
 OLDEST = "0.1.0"
 """Assumed for nodes that report no version, as 0.1 does not."""
@@ -129,6 +130,10 @@ class ClusterVersion:
     def is_beyond(self) -> bool:
         """Whether the cluster version is newer than this program."""
         return order(self.text) > order(__version__)
+
+    def require(self, feature: Feature) -> None:
+        if not self.allows(feature):
+            raise UpgradePending(self.refusal(feature))
 
     def refusal(self, feature: Feature) -> str:
         """The error message for a feature that is not enabled yet."""

@@ -347,16 +347,22 @@ def test_troubles_are_ordered() -> None:
     ]
 
 
+def findings_with_labels(label, values, meta):
+    """Each node has one letter of `values`. Shard 2 is on the first three nodes, and the meta group on `meta`."""
+    seen = evidence(SampleCluster(nodes=len(values)))
+    names = list(seen.observed.nodes)
+    for node, value in zip(seen.observed.nodes.values(), values, strict=True):
+        node.row = {**node.row, "labels": {label: value}}
+    del seen.observed.shards[1:]
+    seen.observed.shards[0].voters = names[:3]
+    seen.meta = meta_on(*(names[place] for place in meta))
+    return diagnose(seen)
+
+
 def test_shards_that_depend_on_one_host_are_reported() -> None:
     def found(hosts, meta):
-        seen = evidence(SampleCluster(nodes=4))
-        names = list(seen.observed.nodes)
-        for node, host in zip(seen.observed.nodes.values(), hosts, strict=True):
-            node.row = {**node.row, "labels": {"host": host}}
-        del seen.observed.shards[1:]
-        seen.observed.shards[0].voters = names[:3]
-        seen.meta = meta_on(*(names[place] for place in meta))
-        return [(one.level, one.what) for one in diagnose(seen) if one.check == "host_majority"]
+        findings = findings_with_labels("host", hosts, meta)
+        return [(one.level, one.what) for one in findings if one.check == "host_majority"]
 
     assert found("xyzz", meta=(0, 1, 3)) == []
     assert found("xyzz", meta=(0, 2, 3)) == [(WARNING, "shard 1 would have no majority without host z")]
@@ -366,14 +372,8 @@ def test_shards_that_depend_on_one_host_are_reported() -> None:
 
 def test_a_shard_that_depends_on_one_of_three_zones() -> None:
     def found(zones: str, meta: tuple[int, ...]) -> list[str]:
-        seen = evidence(SampleCluster(nodes=5))
-        names = list(seen.observed.nodes)
-        for node, zone in zip(seen.observed.nodes.values(), zones, strict=True):
-            node.row = {**node.row, "labels": {"zone": zone}}
-        del seen.observed.shards[1:]
-        seen.observed.shards[0].voters = names[:3]
-        seen.meta = meta_on(*(names[place] for place in meta))
-        return [one.what for one in diagnose(seen) if one.check in ("zone_majority", "under_replicated")]
+        findings = findings_with_labels("zone", zones, meta)
+        return [one.what for one in findings if one.check in ("zone_majority", "under_replicated")]
 
     assert found("abcaa", meta=(0, 1, 2, 3, 4)) == ["shard 1 would have no majority without zone a"]
     assert found("abcaa", meta=(0, 1, 2)) == found("abcab", meta=(0, 1, 2, 3, 4)) == []

@@ -21,7 +21,7 @@ from kvstore.admin.consistency.schedule import Schedule
 from kvstore.admin.peer_api import PeerClient
 from kvstore.admin.rpc import AdminCall, Dispatcher, R
 from kvstore.base.documents import ConsistencyReport
-from kvstore.base.errors import Invalid, NotLeader, Unavailable, UpgradePending
+from kvstore.base.errors import Invalid, NotLeader, Unavailable
 from kvstore.base.versions import Feature
 from kvstore.host.driver import HostDriver
 from kvstore.host.hashes import HashProgress, HostHashes, Position
@@ -63,9 +63,7 @@ class ConsistencyAdmin:
 
     async def check(self, shard: int) -> ConsistencyReport:
         """Check the shard now, wherever its leader is. Raises KVError."""
-        version = self._environment.cluster_version
-        if not version.allows(Feature.CONSISTENCY_CHECK):
-            raise UpgradePending(version.refusal(Feature.CONSISTENCY_CHECK))
+        self._environment.cluster_version.require(Feature.CONSISTENCY_CHECK)
         return await self._at_leader(shard, calls.check_consistency(shard=shard))
 
     async def run(self) -> None:

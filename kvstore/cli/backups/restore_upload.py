@@ -28,7 +28,7 @@ from kvstore.cli.shard_routes import RouteIndex, parse_routes
 from kvstore.wire.progress import transfer_seconds_max
 
 STUCK_SECONDS = 60.0
-SILENT_SECONDS = 5.0  # without progress, before the user is told why
+SILENT_SECONDS = 5.0  # without progress, before the cause is reported
 TIMEOUT_MS = 20_000
 ANSWER_SECONDS = TIMEOUT_MS / 1_000 + 5.0
 ROUTES_SECONDS = 1.0
@@ -55,7 +55,7 @@ class Uploader:
         self._turn = 0  # round-robin index into the user's endpoints
         self._progress_at = 0.0  # when a request last succeeded
         self._limited = False  # the user was told of the rate limit
-        self._waiting = False  # the user was told of the present lack of progress
+        self._waiting = False  # the current lack of progress was reported
 
     async def post(
         self,
