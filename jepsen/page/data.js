@@ -1,4 +1,4 @@
-/* The judged history, as report.py wrote it, and small questions about it. Operations are numbers: places in columns. */
+/* The checked history, as report.py wrote it, and queries on it. An operation is an index into the columns. */
 const data = JSON.parse(document.getElementById("data").textContent);
 const ops = data.ops;
 const count = ops.process.length;
@@ -60,7 +60,7 @@ function duration(ns) {
   return `${Number((ns / unit).toPrecision(5))} ${name}`;
 }
 
-/* What is known of a part that is on the page: its operations by call, and who is in the contradiction. */
+/* Derived data of a part: its operations in call order, and those that form the violation. */
 function opened(part) {
   const all = [...part.ops].sort((a, b) => ops.call[a] - ops.call[b]);
   axes.order.ranks = all.flatMap((op) => (ops.ret[op] < 0 ? [ops.call[op]] : [ops.call[op], ops.ret[op]])).sort((a, b) => a - b);

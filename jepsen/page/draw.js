@@ -97,7 +97,7 @@ function span(view, width, op) {
   return [from, Math.max(from + 2, xOf(view, width, view.axis.end(op)))];
 }
 
-/* What stays unknown may take effect at any later moment: a thin line to the end says so. */
+/* An operation of unknown outcome may take effect at any later time, so a thin line extends to the end. */
 function drawTail(pen, view, width, op, y) {
   if (ops.outcome[op] !== UNKNOWN) return;
   const from = Math.max(GUTTER, xOf(view, width, view.axis.begin(op)));
@@ -194,7 +194,7 @@ function drawOrder(pen, view, width) {
   pen.textAlign = "left";
 }
 
-/* A cycle of transactions: arrows to what must come later, bowed so that two between the same pair can be told apart. */
+/* A cycle of transactions. Arrows point to the later one, and are curved so that two between one pair stay distinct. */
 function drawEdges(pen, view, width) {
   const middle = (op) => {
     const [from, to] = span(view, width, op);

@@ -1,4 +1,4 @@
-/* What is in sight and what keys, pointer and buttons do to it. `view` is the whole state of the page. */
+/* The visible range, and the keys, pointer and buttons that change it. `view` is the whole state of the page. */
 const lines = byId("lines"), overview = byId("overview");
 const view = {
   part: 0, open: null, order: null, moments: [], lanes: [], rowOf: new Map(), axis: axes.order,
@@ -140,7 +140,7 @@ function setCoreOnly(on) {
   redraw();
 }
 
-/* The address says what is looked at, so that a place in a history can be pointed at. */
+/* The URL holds the current view, so that a position in a history can be linked. */
 function keepLink() {
   const fields = new URLSearchParams({ part: view.part, ...(view.chosen >= 0 ? { op: view.chosen } : {}) });
   try { history.replaceState(null, "", `#${fields}`); } catch { /* some browsers keep a file's address */ }

@@ -1,4 +1,4 @@
-/* What is said in words: header, list of parts, details. Text from the history only ever becomes text nodes. */
+/* The text panels: header, list of parts, details. Text from the history only ever becomes text nodes. */
 function make(tag, fields = {}, ...children) {
   const element = document.createElement(tag);
   for (const [name, value] of Object.entries(fields)) {

@@ -1,8 +1,8 @@
-/* Faults of one process that need no root: its wall clock is wrong, its syncs take longer, hang or fail.
+/* Injects faults into one process without root: a wrong wall clock, and syncs that are slow, hang or fail.
 
-   Loaded by LD_PRELOAD. JEPSEN_FAULTS names a file of `struct faults`, which is mapped: whoever writes to it changes what
-   the process sees at its next call, and reads there whether a sync has failed. Times are seconds. The monotonic clock is
-   never touched: a machine's own does not jump, and what waits by it must go on. */
+   Loaded by LD_PRELOAD. JEPSEN_FAULTS names a mapped file of `struct faults`. A write to it takes effect at the
+   process's next call, and the file also reports whether a sync has failed. Times are in seconds. The monotonic clock
+   is never changed, because a real one does not jump and timers depend on it. */
 #define _GNU_SOURCE
 #include <dlfcn.h>
 #include <errno.h>

@@ -239,16 +239,16 @@ class Run:
                 stats.in_vain += 1
             else:
                 stats.struck += 1
-                self._tell(nemesis.name, begin=True, value=what, seconds_ago=time.monotonic() - began)
+                self._record_fault(nemesis.name, begin=True, value=what, seconds_ago=time.monotonic() - began)
                 await self._pause(scheduler.fault_seconds(nemesis))
         finally:
             await nemesis.heal()
         if what is not None:
             stats.seconds += time.monotonic() - began
-            self._tell(nemesis.name, begin=False)
+            self._record_fault(nemesis.name, begin=False)
         return what is not None
 
-    def _tell(
+    def _record_fault(
         self, name: str, *, begin: bool, value: object = None, seconds_ago: float = 0.0, process: str = "nemesis"
     ) -> None:
         for recorder in self._recorders.values():
@@ -317,7 +317,7 @@ class Run:
             if what is not None:
                 active.append((nemesis, process, time.monotonic()))
                 self._outcome.strikes.setdefault(nemesis.name, FaultStats()).struck += 1
-                self._tell(nemesis.name, begin=True, value=what, process=process)
+                self._record_fault(nemesis.name, begin=True, value=what, process=process)
                 self._say(f"permanent fault on {name}: {nemesis.name} {what}")
             return what
 
@@ -330,7 +330,7 @@ class Run:
             for nemesis, process, began in reversed(active):
                 await nemesis.heal()
                 self._outcome.strikes[nemesis.name].seconds += time.monotonic() - began
-                self._tell(nemesis.name, begin=False, process=process)
+                self._record_fault(nemesis.name, begin=False, process=process)
         if not active:
             raise ClusterError("no permanent fault could be injected")
         await self._recover()

@@ -304,14 +304,16 @@ class Simulation:
         what = await fault.inject()
         if what is not None:
             self._faults[fault.name] = self._faults.get(fault.name, 0) + fault.took_effect
-            self._tell(injection, begin=True, value=what, seconds_ago=self._loop.time() - began)
+            self._record_fault(injection, begin=True, value=what, seconds_ago=self._loop.time() - began)
             low, high = fault.seconds
             await self._pause(low + (high - low) * injection.share)
         await fault.heal()
         if what is not None:
-            self._tell(injection, begin=False)
+            self._record_fault(injection, begin=False)
 
-    def _tell(self, injection: Injection, *, begin: bool, value: object = None, seconds_ago: float = 0.0) -> None:
+    def _record_fault(
+        self, injection: Injection, *, begin: bool, value: object = None, seconds_ago: float = 0.0
+    ) -> None:
         """Faults of one kind may overlap, so each is a process of its own: that pairs its end with its beginning."""
         process = f"nemesis {injection.number}"
         for recorder in self._recorders.values():
@@ -379,7 +381,7 @@ class Simulation:
             if what is not None:
                 active.append((fault, injection))
                 self._faults[fault.name] = self._faults.get(fault.name, 0) + 1
-                self._tell(injection, begin=True, value=what)
+                self._record_fault(injection, begin=True, value=what)
             return what
 
         for machine in cluster.machines.values():
@@ -395,7 +397,7 @@ class Simulation:
             await progress.demand(self._recorders, cluster.names, faults, ask, inject)
             for fault, injection in reversed(active):
                 await fault.heal()
-                self._tell(injection, begin=False)
+                self._record_fault(injection, begin=False)
         await cluster.wait_started()
 
     def _judge(self, histories: dict[str, bytes]) -> list[str]:

@@ -76,7 +76,7 @@ class SampleCluster:
 
     # -- what a test changes ---------------------------------------------------------------------------------------
 
-    def tell(self, kind: Kind, level: Level, text: str, *, shards: tuple[int, ...] = (), ago_ms: int = 0) -> None:
+    def log_event(self, kind: Kind, level: Level, text: str, *, shards: tuple[int, ...] = (), ago_ms: int = 0) -> None:
         event = Event(
             number=len(self.events) + 1,
             at_ms=wall_ms() - ago_ms,
@@ -96,9 +96,11 @@ class SampleCluster:
         self.routes = [self._without(route, name, heal=heal) for route in self.routes]
         self.version += 1
         if heal:
-            self.tell(Kind.LEADER, Level.INFO, f"{self.names[0]} leads {len(led)} shards after {name}", shards=led)
+            self.log_event(Kind.LEADER, Level.INFO, f"{self.names[0]} leads {len(led)} shards after {name}", shards=led)
         else:
-            self.tell(Kind.LEADERLESS, Level.BAD, f"{len(led)} shards have no leader; the last was {name}", shards=led)
+            self.log_event(
+                Kind.LEADERLESS, Level.BAD, f"{len(led)} shards have no leader; the last was {name}", shards=led
+            )
 
     def _without(self, route: Route, name: str, *, heal: bool) -> Route:
         on = [one for one, _, _ in route.replicas]
@@ -239,36 +241,36 @@ def operator(
 def busy(cluster: SampleCluster) -> SampleCluster:
     """Add past events and work in progress to the cluster."""
     minute = 60_000
-    cluster.tell(Kind.MEMBER, Level.GOOD, "n5 has joined", ago_ms=14 * minute)
+    cluster.log_event(Kind.MEMBER, Level.GOOD, "n5 has joined", ago_ms=14 * minute)
     for number in range(6):
         shard = 10 + number
-        cluster.tell(
+        cluster.log_event(
             Kind.REPLICAS,
             Level.INFO,
             f"shard {shard}: a replica moved from n2 to n5",
             shards=(shard,),
             ago_ms=13 * minute - number * 21_000,
         )
-    cluster.tell(
+    cluster.log_event(
         Kind.SPLIT,
         Level.INFO,
         "shard 7 was split at 'device/4821', the other half is shard 41",
         shards=(7, 41),
         ago_ms=8 * minute,
     )
-    cluster.tell(
+    cluster.log_event(
         Kind.SPLIT,
         Level.INFO,
         "shard 12 was split at 'order/0770', the other half is shard 42",
         shards=(12, 42),
         ago_ms=7 * minute,
     )
-    cluster.tell(Kind.MEMBER, Level.WARNING, "n3 is suspected: it does not answer probes", ago_ms=5 * minute)
-    cluster.tell(
+    cluster.log_event(Kind.MEMBER, Level.WARNING, "n3 is suspected: it does not answer probes", ago_ms=5 * minute)
+    cluster.log_event(
         Kind.LEADER, Level.INFO, "n4 leads 12 shards after n3", shards=tuple(range(5, 17)), ago_ms=5 * minute - 900
     )
-    cluster.tell(Kind.MEMBER, Level.GOOD, "n3 is alive again", ago_ms=4 * minute)
-    cluster.tell(Kind.LEADER, Level.INFO, "n3 leads shard 9 after n4", shards=(9,), ago_ms=2 * minute)
+    cluster.log_event(Kind.MEMBER, Level.GOOD, "n3 is alive again", ago_ms=4 * minute)
+    cluster.log_event(Kind.LEADER, Level.INFO, "n3 leads shard 9 after n4", shards=(9,), ago_ms=2 * minute)
     share, mean = "n5 has 11 replicas of its share of 38", "n1 does 9,120 operations a second, the mean is 6,450"
     cluster.operators[:] = [
         operator(31, "balance replicas", 22, share, "running", ("add learner", "n5", True), ("swap", "n5", False)),

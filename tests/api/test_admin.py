@@ -154,7 +154,7 @@ async def test_malformed_changes_are_refused(api: Served, method: str, path: str
     assert not api.admin.calls
 
 
-async def test_what_is_asked_of_the_placement_driver(api: Served) -> None:
+async def test_placement_routes_call_the_driver(api: Served) -> None:
     assert (await get(api, "/v1/members/n1/drain"))["blocked"] == [{"shard": 2, "reason": "no other node"}]
     assert (await get(api, "/v1/settings"))["settings"][0]["name"] == "rebalance"
     assert api.admin.calls == []
@@ -196,7 +196,9 @@ async def test_what_is_asked_of_the_placement_driver(api: Served) -> None:
         ("DELETE", "/v1/operators/x", b"", "INVALID"),
     ],
 )
-async def test_what_the_placement_driver_cannot_do(api: Served, method: str, path: str, body: bytes, code: str) -> None:
+async def test_invalid_placement_requests_are_refused(
+    api: Served, method: str, path: str, body: bytes, code: str
+) -> None:
     assert (await api.problem(method, path, data=body))["code"] == code
     assert api.admin.calls == [] or code == "NOT_FOUND"
 

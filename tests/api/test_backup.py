@@ -74,7 +74,7 @@ async def test_a_stream_that_can_not_continue_says_why(api: Served, error: Excep
         ("/v1/shards/x/backup", 400),
     ],
 )
-async def test_what_is_refused(api: Served, path: str, status: int) -> None:
+async def test_invalid_requests_open_no_backup(api: Served, path: str, status: int) -> None:
     response, _ = await api.call("GET", path)
     assert response.status == status
     assert api.admin.backups.opened == 0

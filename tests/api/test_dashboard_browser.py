@@ -563,7 +563,7 @@ async def test_keys_are_changed_where_allowed_and_never_blindly(look: Looker, se
     look.complaints = [text for text in look.complaints if "status of 404" not in text]  # a TTL poll raced the delete
 
 
-async def test_what_others_have_written_is_never_markup(look: Looker, serve: Sites) -> None:
+async def test_user_text_is_never_markup(look: Looker, serve: Sites) -> None:
     site: Site = await serve(nodes=3, shards=12)
     bad = "<img src=x onerror=\"document.title='owned'\"><script>document.title='owned'</script>"
     site.put(bad.encode(), bad.encode())

@@ -114,7 +114,7 @@ async def test_both_ways_refuse_alike(start: Serve, code: Code) -> None:
         ("GET", "/v1/limits", (), None),
     ],
 )
-async def test_what_is_not_plain_goes_the_long_way(
+async def test_requests_that_are_not_plain_take_the_general_path(
     api: Served, method: str, path: str, fields: tuple[str, ...], body: bytes | None
 ) -> None:
     async with line(api) as connection:
@@ -167,7 +167,7 @@ def again(times: int, code: Code) -> Callable[[Mutate | Read], Refused | None]:
         (Code.TIMEOUT, "GET", (), 404),
     ],
 )
-async def test_what_is_not_settled_here_continues(
+async def test_a_request_that_the_local_attempt_cannot_settle_continues(
     api: Served, code: Code, method: str, fields: tuple[str, ...], status: int
 ) -> None:
     api.router.refuse = again(1, code)

@@ -36,7 +36,7 @@ class HeldReads:
 
 
 @pytest.mark.usefixtures("no_drain_timeout")
-async def test_what_is_in_flight_is_answered_and_nothing_more_is_taken(api: Served) -> None:
+async def test_a_drain_answers_requests_in_flight_and_accepts_no_more(api: Served) -> None:
     url = f"http://127.0.0.1:{api.port}"
     async with api.http.put(f"{url}/v1/kv/default/a", data=b"1") as response:
         assert response.status == 200

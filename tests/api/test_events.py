@@ -125,7 +125,7 @@ async def test_a_change_of_routes_is_a_map_at_once(api: Served, monkeypatch: pyt
         assert (await stream.next("map"))["version"] == 4
 
 
-async def test_who_comes_later_gets_a_map_of_now(api: Served, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_a_late_subscriber_gets_the_current_map(api: Served, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(events, "BEAT_SECONDS", 60.0)
     monkeypatch.setattr(events, "MAP_SECONDS", 60.0)
     async with looking(api) as stream:
@@ -202,7 +202,7 @@ async def test_pages_are_bounded(api: Served) -> None:
         await stream.__aexit__(None, None, None)
 
 
-async def test_who_does_not_read_is_cut_off() -> None:
+async def test_a_subscriber_that_does_not_read_is_disconnected() -> None:
     cut: list[str] = []
     subscriber = Subscriber([b"hello"], lambda: cut.append("slow"))
     for _ in range(WAITING_MAX - 1):

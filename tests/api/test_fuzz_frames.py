@@ -163,7 +163,7 @@ def test_damaged_frames(frames: list[Any], operations: list[Any], queries: list[
 
 @settings(max_examples=200, deadline=None)
 @given(frames=requests, operations=mutations, queries=reads)
-def test_what_is_valid_comes_back(frames: list[Any], operations: list[Any], queries: list[Any]) -> None:
+def test_valid_frames_round_trip(frames: list[Any], operations: list[Any], queries: list[Any]) -> None:
     assert ops.decode_mutations(ops.encode(operations), LIMITS) == operations
     assert ops.decode_reads(ops.encode(queries), LIMITS) == queries
     back = stream.decode_requests(stream.encode(frames))

@@ -62,7 +62,7 @@ def resident_mib() -> float:
         HEAD + b"Transfer-Encoding: gzip\r\n\r\n",
     ],
 )
-async def test_what_is_no_http_gets_a_problem_or_a_closed_connection(
+async def test_malformed_http_gets_a_problem_or_a_closed_connection(
     api: Served, data: bytes, caplog: pytest.LogCaptureFixture
 ) -> None:
     answer = await api.raw(data)

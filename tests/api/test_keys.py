@@ -60,7 +60,7 @@ async def test_a_key_is_any_bytes(api: Served, path: str, key: bytes) -> None:
         ("%00" * 4_097, Code.TOO_LARGE),
     ],
 )
-async def test_what_is_no_key_is_refused_before_the_router(api: Served, path: str, code: Code) -> None:
+async def test_an_invalid_key_is_refused_before_the_router(api: Served, path: str, code: Code) -> None:
     for method in ("GET", "PUT", "DELETE"):
         document = await api.problem(method, f"/v1/kv/default/{path}")
         assert document["code"] == code.name

@@ -44,7 +44,7 @@ def test_refusals_beyond_the_pace_wait_in_line() -> None:
     assert pace.reserve(60.0) <= 60.0
 
 
-def test_who_keeps_the_pace_never_waits() -> None:
+def test_a_caller_within_the_rate_never_waits() -> None:
     pace = RefusalPace(100.0)
     assert all(pace.reserve(now / 100) <= now / 100 + 1e-9 for now in range(1_000, 2_000))
 

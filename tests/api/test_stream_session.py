@@ -107,7 +107,7 @@ def test_malformed_operations_are_refused_and_the_stream_continues() -> None:
         encode([Hello(1)]),
     ],
 )
-def test_what_is_no_message_ends_the_stream_with_a_reason(message: bytes) -> None:
+def test_a_malformed_message_ends_the_stream_with_a_reason(message: bytes) -> None:
     wire = Wire()
     wire.session.receive(message)
     refused = wire.one(Refused)
@@ -300,7 +300,7 @@ def test_routes_of_another_version_are_reported_at_once_and_without_wait_nothing
     assert routes_of(wire) == [(1, 3, 1, True), (2, 3, 1, True), (3, 3, 0, False)]
 
 
-def test_who_waits_is_answered_with_the_change_and_holds_nothing_up() -> None:
+def test_a_waiting_request_gets_the_change_and_blocks_no_other() -> None:
     wire = Wire()
     wire.send(GetRoutes(1, 3, 90_000), Ping(2))
     assert [type(reply) for reply in wire.replies()] == [Pong]
@@ -392,7 +392,7 @@ async def test_frames_that_exceed_their_slice_continue_in_order() -> None:
 
 
 @pytest.mark.parametrize("end", ["lost", "drain"])
-async def test_what_was_not_handed_on_ends_with_the_stream(end: str) -> None:
+async def test_requests_not_yet_dispatched_end_with_the_stream(end: str) -> None:
     wire = Wire()
     wire.session.receive(encode([many(1), many(2), many(3)]), always)
     getattr(wire.session, end)()

@@ -31,7 +31,7 @@ def listed(ctl, name="default"):
     return [one for one in ctl.json("archive", "list", "arc")["keyspaces"] if one["name"] == name]
 
 
-def test_a_log_that_nobody_reads_stops_no_cut(follow):
+def test_an_unread_log_stops_no_cut(follow):
     os.mkfifo("follower.log")
     pipe = os.open("follower.log", os.O_RDWR | os.O_NONBLOCK)
     try:

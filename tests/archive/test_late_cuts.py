@@ -67,7 +67,7 @@ async def test_a_working_follower_marks_nothing_as_late(interval):
 
 @pytest.mark.parametrize("version", ["0.4.0", "0.5.0"])
 @in_virtual_time
-async def test_what_was_created_or_deleted_without_a_follower_is_marked_if_the_format_allows(version):
+async def test_keyspaces_created_or_deleted_without_a_follower_are_marked_if_the_format_allows(version):
     world = World()
     world.cluster.version = version
     gone = world.cluster.create("gone")

@@ -162,7 +162,7 @@ def test_sizes_that_lie(tmp_path: Path) -> None:
         assert problems(path) == [f"{path} is truncated in piece-000001.kvb"]
 
 
-def test_what_is_no_tar(tmp_path: Path) -> None:
+def test_a_file_that_is_not_a_tar_is_reported(tmp_path: Path) -> None:
     path = tmp_path / "monday.tar"
     path.write_text("Dear Ada, " * 100)
     (problem,) = problems(path)

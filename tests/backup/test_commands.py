@@ -77,7 +77,7 @@ def test_ways_to_take_one(tmp_path: Path, arguments: tuple[str, ...]) -> None:
     assert list(path.iterdir()) == []
 
 
-def test_what_can_not_be_a_backup(tmp_path: Path) -> None:
+def test_an_unusable_destination_is_refused(tmp_path: Path) -> None:
     (tmp_path / "letters.txt").write_text("dear")
     assert "letters.txt" in run("backup", str(tmp_path)).stderr
     assert run("backup", str(tmp_path / "letters.txt" / "x")).exit_code == 1

@@ -54,7 +54,7 @@ def test_old_pieces_and_those_of_another_cluster(tmp_path: Path) -> None:
     assert list(tmp_path.iterdir()) == []
 
 
-def test_what_is_refused_is_left_alone(tmp_path: Path) -> None:
+def test_a_refused_directory_is_left_unchanged(tmp_path: Path) -> None:
     whole, foreign = tmp_path / "whole", tmp_path / "foreign"
     whole.mkdir()
     foreign.mkdir()

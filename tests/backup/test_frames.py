@@ -130,7 +130,7 @@ def test_a_record_that_was_damaged_before_it_was_sent() -> None:
         checked(stream)
 
 
-def test_what_the_node_says_when_it_gives_up() -> None:
+def test_the_reason_of_an_aborted_stream_is_reported() -> None:
     stream = encode_header(header()) + encode_frame(Kind.FAILED, b"the map has grown")
     with pytest.raises(BackupDamaged, match="the node aborted the stream: the map has grown"):
         checked(stream)

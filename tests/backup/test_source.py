@@ -88,7 +88,7 @@ async def test_a_shard_that_sleeps() -> None:
             source.close()
 
 
-async def test_what_can_not_be_given() -> None:
+async def test_a_refused_backup_holds_no_slot() -> None:
     async with LocalCluster(1) as cluster, cluster.client() as client:
         await client.put(b"a", b"1")
         node = cluster.nodes["n1"]

@@ -89,7 +89,7 @@ def test_transfer_moves_the_leadership_and_nothing_is_lost(cluster: ThreadedClus
     assert ctl.json("shards", "transfer", "2", leader)["leader"] == leader
 
 
-def test_what_is_not_there(ctl: Kvctl) -> None:
+def test_missing_objects_exit_with_not_found(ctl: Kvctl) -> None:
     for arguments in (
         ("shards", "transfer", "2", "n9"),
         ("replicas", "add", "2", "n9"),

@@ -151,7 +151,7 @@ def test_a_command_with_another_name_elsewhere(ctl: Kvctl) -> None:
     ("arguments", "code"),
     [(("put", "", "x"), "INVALID"), (("get", "k" * 481), "TOO_LARGE"), (("put", "k", "v" * 1_048_577), "TOO_LARGE")],
 )
-def test_what_the_store_refuses_is_one_line_and_exit_code_1(ctl: Kvctl, arguments: tuple[str, ...], code: str) -> None:
+def test_a_refusal_is_one_line_and_exit_code_1(ctl: Kvctl, arguments: tuple[str, ...], code: str) -> None:
     assert ctl.error(*arguments, exit_code=1).startswith(f"kvctl: {code}: ")
 
 

@@ -116,7 +116,7 @@ def test_exits_in_words(exit_code: int, text: str) -> None:
     assert describe_exit(exit_code) == text
 
 
-def test_what_a_killed_parent_left_is_removed_by_the_next(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_the_next_run_removes_the_data_of_a_killed_parent(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("tempfile.tempdir", str(tmp_path))
     stale = tmp_path / f"{dev_processes.TEMPORARY_PREFIX}stale"
     young = tmp_path / f"{dev_processes.TEMPORARY_PREFIX}young"

@@ -206,7 +206,7 @@ def test_top_names_all_that_wants_a_look_though_every_shard_serves(rows: int) ->
     ]
 
 
-def test_what_has_no_room_is_counted() -> None:
+def test_findings_that_do_not_fit_are_counted() -> None:
     cluster = SampleCluster(nodes=9, shards=40)
     cluster.clocks.update({f"n{number}": 10_000 * number for number in range(1, 10)})
     lines = shown(observe(cluster), rows=24)
@@ -331,7 +331,7 @@ def test_a_killed_node_is_found_and_its_return_too() -> None:
         eventually(lambda: not wrong_but_disks(ctl), seconds=20)
 
 
-def test_nobody_is_there() -> None:
+def test_an_unreachable_cluster_is_reported() -> None:
     ctl = Kvctl("http://127.0.0.1:1")
     for command in (("doctor",), ("top",), ("explain", "k")):
         assert "UNREACHABLE" in ctl.error(*command, exit_code=1)

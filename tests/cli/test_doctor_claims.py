@@ -58,7 +58,7 @@ def test_a_meta_voter_that_is_down_counts_beside_a_damaged_one():
     assert said(found, "damaged_quorum") == ["shard 1 can't be read or written: damaged on n2, and down on n4"]
 
 
-def test_what_was_read_in_part_is_skipped():
+def test_a_check_with_partial_input_is_skipped():
     def skipped(**changes):
         found = with_meta("n1", "n2", "n3", nodes=3)
         found.statuses, found.led = {"n1": {}}, {1: found.meta, 2: {}}

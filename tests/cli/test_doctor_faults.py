@@ -100,7 +100,7 @@ def test_disk_clock_broken_replica_and_a_mix_of_versions(own: ThreadedCluster, m
     assert findings_once(ctl, lambda findings: not findings) == {}
 
 
-def test_how_far_followers_are_is_known(own: ThreadedCluster, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_lagging_followers_are_found(own: ThreadedCluster, monkeypatch: pytest.MonkeyPatch) -> None:
     """With a negative threshold, every running follower counts as lagging."""
     monkeypatch.setattr("kvstore.cli.diagnosis.doctor_replicas.LAG_ENTRIES", -1)
     assert found(Kvctl(endpoints_of(own)))["lagging"].startswith(("n1 lags by ", "n2 lags by ", "n3 lags by "))

@@ -84,7 +84,7 @@ def test_a_traceback_stays_with_its_line(sink: Sink) -> None:
         assert others[-1].endswith("ValueError: deep")
 
 
-def test_what_is_no_usual_json_is_not_lost(sink: Sink) -> None:
+def test_fields_that_json_cannot_hold_are_still_logged(sink: Sink) -> None:
     """Covers 128-bit integers and file names that are not valid UTF-8."""
     log.warning("can't read %s", b"/x\xff".decode("utf-8", "surrogateescape"), extra={"node_id": 1 << 100})
     (line,) = sink.lines()

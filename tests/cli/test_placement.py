@@ -62,7 +62,7 @@ def test_a_node_is_drained_and_takes_part_again() -> None:
         assert ctl.json("node", "undrain", name) == {"draining": None, "node": name}
 
 
-def test_the_wait_for_a_drain_that_nobody_can_take_over_is_bounded() -> None:
+def test_the_wait_for_a_blocked_drain_is_bounded() -> None:
     with three_nodes() as cluster:
         ctl = Kvctl(endpoints_of(cluster))
         driver = cluster.leader(1)
@@ -73,7 +73,7 @@ def test_the_wait_for_a_drain_that_nobody_can_take_over_is_bounded() -> None:
         assert ctl.json("node", "undrain", name) == {"draining": None, "node": name}
 
 
-def test_what_is_not_there(ctl: Kvctl) -> None:
+def test_invalid_arguments_and_missing_objects_are_refused(ctl: Kvctl) -> None:
     assert "--wait-max requires --wait" in ctl("node", "drain", "n1", "--wait-max", "1", exit_code=2).stderr
     assert ctl.error("node", "drain", "n9", exit_code=3).startswith("kvctl: NOT_FOUND: ")
     assert ctl.error("node", "undrain", "n9", exit_code=3).startswith("kvctl: NOT_FOUND: ")

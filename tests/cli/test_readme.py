@@ -33,7 +33,7 @@ def test_the_tour_works_as_it_stands(tmp_path: Path) -> None:
         take([step for step in steps if "activate" not in step.code or (ROOT / ".venv").exists()], cluster, environment)
 
 
-def test_what_the_readme_names_exists() -> None:
+def test_the_paths_in_the_readme_exist() -> None:
     for target in re.findall(r"\]\(([^)#]+)(?:#[\w-]+)?\)", README):
         assert (ROOT / target).exists(), target
     for target in re.findall(r"`((?:raft|kvstore|tests)/[\w./]+)`", README):

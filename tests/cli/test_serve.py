@@ -50,7 +50,7 @@ def test_python_without_asserts_is_refused(tmp_path: Path) -> None:
         (("--name", "n1", "--data", "/dev/null/x"), "kvstore: "),
     ],
 )
-def test_what_is_wrong_is_said_in_one_line(tmp_path: Path, arguments: tuple[str, ...], says: str) -> None:
+def test_invalid_options_are_reported_in_one_line(tmp_path: Path, arguments: tuple[str, ...], says: str) -> None:
     assert refusal(serve(*(part.format(tmp_path) for part in arguments))).startswith(says)
 
 

@@ -230,7 +230,7 @@ def test_a_secret_file_has_one_line_or_two_while_it_is_changed(
     assert found.secret_file == file
 
 
-def test_who_listens_everywhere_advertises_what_the_founders_list_says(tmp_path: Path) -> None:
+def test_a_wildcard_listener_advertises_its_address_in_the_initial_cluster(tmp_path: Path) -> None:
     flags = BASE | {"listen": "0.0.0.0:7001", "insecure": True, "initial-cluster": "n1=10.0.0.1:7001,n2=10.0.0.2:7001"}
     assert settings(tmp_path, flags=flags).config.advertise == "10.0.0.1:7001"
 

@@ -207,7 +207,7 @@ async def test_a_slow_start_continues(tmp_path):
     assert await running == 0
 
 
-async def test_a_pause_of_the_machine_kills_nobody(tmp_path, monkeypatch):
+async def test_a_pause_of_the_machine_does_not_kill_the_node(tmp_path, monkeypatch):
     node, loop = FakeNode(tmp_path / "a"), asyncio.get_running_loop()
     supervisor, running = supervising(node)
     await until(lambda: node.starts)

@@ -144,7 +144,7 @@ async def test_a_lost_connection_sends_what_waits_again() -> None:
 
 
 @simulated
-async def test_who_gives_up_while_waiting_is_not_sent() -> None:
+async def test_a_write_abandoned_while_held_is_not_sent() -> None:
     cluster = slow_cluster()
     async with client_of(cluster) as kv:
         await kv.put(b"00", b"warm")
@@ -200,7 +200,7 @@ def test_one_frame_each_where_many_shards_are_busy() -> None:
 
 
 @simulated
-async def test_who_waits_goes_with_a_full_frame_before_the_last_one_is_back() -> None:
+async def test_held_writes_leave_with_a_full_frame_before_the_last_one_returns() -> None:
     held = Held()
     key = (1, 1, MUTATION)
     future = asyncio.get_running_loop().create_future()

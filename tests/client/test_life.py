@@ -157,7 +157,7 @@ async def test_interrupting_the_body_closes() -> None:
 
 
 @simulated
-async def test_no_complaints_about_errors_that_nobody_took() -> None:
+async def test_unretrieved_errors_are_not_logged() -> None:
     cluster = Cluster()
     async with client_of(cluster, timeout=0.3) as kv:
         cluster.script = lambda node, frame: Act.HANG

@@ -47,7 +47,7 @@ async def test_one_request_waits_on_one_node_while_in_use() -> None:
 
 
 @simulated
-async def test_who_asks_once_leaves_nothing_waiting() -> None:
+async def test_a_single_request_leaves_no_route_poll_open() -> None:
     """This is how a kvctl command uses the client."""
     cluster = Cluster()
     async with client_of(cluster) as kv:

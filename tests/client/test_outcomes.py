@@ -356,7 +356,7 @@ async def test_a_stamp_ahead_of_the_shard_is_corrected_before_the_caller_hears_o
 
 
 @simulated
-async def test_low_shows_the_shards_what_nobody_waits_for() -> None:
+async def test_low_advances_past_finished_requests() -> None:
     cluster = Cluster()
     async with client_of(cluster) as kv:
         for _ in range(3):

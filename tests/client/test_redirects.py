@@ -132,7 +132,7 @@ async def test_a_stale_route_reported_by_the_entry_is_definite_and_retried() -> 
 
 
 @simulated
-async def test_a_node_behind_us_is_no_news() -> None:
+async def test_older_routes_do_not_replace_newer_ones() -> None:
     """A new leader that has not yet applied the split returns older routes. The client waits for it to catch up."""
     cluster = Cluster()
     async with client_of(cluster) as kv:
@@ -288,7 +288,7 @@ async def test_a_restarted_single_node_is_found_again() -> None:
 
 
 @simulated
-async def test_nobody_there() -> None:
+async def test_an_unreachable_cluster_fails_at_the_deadline() -> None:
     cluster = Cluster()
     for node in cluster.nodes.values():
         node.up = False

@@ -44,7 +44,7 @@ async def test_large_values_travel_in_several_messages() -> None:
         assert [len(item.value) async for item in kv.scan()] == [1 << 20] * 12
 
 
-async def test_what_is_no_node_is_reported() -> None:
+async def test_a_server_that_is_not_a_node_is_reported() -> None:
     runner = web.AppRunner(web.Application())
     await runner.setup()
     try:

@@ -42,7 +42,7 @@ async def _healed(cluster: ProcessCluster, name: str) -> None:
     await until(sound)
 
 
-def _tells_of_loss(cluster: ProcessCluster, name: str, since: int) -> list[str]:
+def _loss_reports(cluster: ProcessCluster, name: str, since: int) -> list[str]:
     return [line for line in cluster[name].output(since) if "log records after index" in line]
 
 
@@ -75,7 +75,7 @@ async def test_flipped_byte_in_a_log_is_reported_and_healed(tmp_path: Path) -> N
         await cluster.start(*ALL)
         await cluster.wait_ready()
         await _healed(cluster, "n2")
-        assert len(_tells_of_loss(cluster, "n2", since)) == 1
+        assert len(_loss_reports(cluster, "n2", since)) == 1
         async with cluster.client() as kv:
             await _check(kv, written)
             # Healed permanently: it is needed for the quorum now, and a restart finds nothing wrong.
@@ -86,7 +86,7 @@ async def test_flipped_byte_in_a_log_is_reported_and_healed(tmp_path: Path) -> N
             await cluster.kill("n2")
             await cluster.start("n2")
             await cluster.wait_ready()
-            assert not _tells_of_loss(cluster, "n2", since)
+            assert not _loss_reports(cluster, "n2", since)
             await _check(kv, written)
             await cluster.start("n3")
             await cluster.wait_ready()

@@ -23,12 +23,12 @@ NEARLY_FULL_BYTES = 600 * MIB  # below the 1 GiB threshold
 FULL_BYTES = 100 * MIB  # below the reserve
 
 
-async def _tells_full(cluster: ProcessCluster, name: str, full: bool) -> None:
-    async def tells() -> bool:
+async def _reports_full(cluster: ProcessCluster, name: str, full: bool) -> None:
+    async def reported() -> bool:
         status = await cluster.get(name, "/v1/status")
         return status is not None and status["disk_full"] is full
 
-    await until(tells, seconds=10)
+    await until(reported, seconds=10)
 
 
 async def _has_reserve(cluster: ProcessCluster, name: str, has: bool) -> None:
@@ -52,7 +52,7 @@ async def test_full_disk_refuses_writes_and_takes_deletes(tmp_path: Path) -> Non
             await kv.put_many({b"key-%d" % n: b"v" * 100 for n in range(100)})
             await _has_reserve(cluster, "n1", True)
             ballast = disk.fill_up(leave_bytes=NEARLY_FULL_BYTES)
-            await _tells_full(cluster, "n1", True)
+            await _reports_full(cluster, "n1", True)
             with pytest.raises(DiskFull) as refused:
                 await kv.put(b"new", b"1", timeout=1)
             assert refused.value.definite
@@ -68,7 +68,7 @@ async def test_full_disk_refuses_writes_and_takes_deletes(tmp_path: Path) -> Non
             assert await kv.delete(b"key-2")
 
             _remove(ballast)
-            await _tells_full(cluster, "n1", False)
+            await _reports_full(cluster, "n1", False)
             await kv.put(b"new", b"2")
             await _has_reserve(cluster, "n1", True)
             assert len([item async for item in kv.scan(prefix=b"key-")]) == 87
@@ -101,7 +101,7 @@ async def test_leadership_leaves_a_node_whose_disk_is_full(tmp_path: Path) -> No
             await _lead(cluster, "n1")
             async with cluster.client() as kv, Load(kv, pause=0.01) as load:
                 disk.fill_up(leave_bytes=NEARLY_FULL_BYTES)
-                await _tells_full(cluster, "n1", True)
+                await _reports_full(cluster, "n1", True)
                 await _moved_away(cluster, "n1")
                 await load.stop()
                 await load.check()
@@ -179,7 +179,7 @@ async def test_a_full_node_deletes_its_way_out_and_returns_the_space(tmp_path: P
                 await kv.put(b"key-%03d" % number, bytes(MIB))
             await until(flushed, seconds=60)
             disk.fill_up(leave_bytes=800 * MIB)
-            await _tells_full(cluster, "n1", True)
+            await _reports_full(cluster, "n1", True)
             assert await kv.delete_range(start=b"key-005", end=b"") == 145
             await until(recovered, seconds=120)
             await kv.put(b"after", b"1")

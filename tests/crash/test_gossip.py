@@ -111,7 +111,7 @@ async def test_a_killed_and_restarted_process_has_a_higher_incarnation(tmp_path:
 
 
 @pytest.mark.slow
-async def test_a_flood_of_noise_evicts_nobody(tmp_path: Path) -> None:
+async def test_a_flood_of_noise_evicts_no_member(tmp_path: Path) -> None:
     """Sends 10,000 forged and garbage datagrams per second to each of three nodes in turn while clients write."""
     file = tmp_path / "secret"
     file.write_text(OLD)

@@ -36,7 +36,7 @@ async def test_leadership_leaves_a_node_whose_disk_hangs(tmp_path: Path, faults:
         await cluster.keep_leaders()
         sick = await cluster.leader()
 
-        async def tells_slow(slow: bool) -> bool:
+        async def reports_slow(slow: bool) -> bool:
             status = await cluster.get(sick, "/v1/status")
             return status is not None and status["disk_slow"] is slow
 
@@ -45,13 +45,13 @@ async def test_leadership_leaves_a_node_whose_disk_hangs(tmp_path: Path, faults:
 
         async with cluster.client() as kv, Load(kv, pause=0.01) as load:
             faults.set(sick, "sync_seconds", SYNC_SECONDS)
-            await until(lambda: tells_slow(True), seconds=10)
+            await until(lambda: reports_slow(True), seconds=10)
             await until(moved, seconds=10)
             await load.stop()
             await load.check()
             assert not load.outcomes.errors, load.outcomes.errors[:3]
         faults.set(sick, "sync_seconds", 0.0)
-        await until(lambda: tells_slow(False), seconds=3 * SYNC_SECONDS + 15)
+        await until(lambda: reports_slow(False), seconds=3 * SYNC_SECONDS + 15)
 
 
 @pytest.mark.slow

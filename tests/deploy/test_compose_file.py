@@ -113,7 +113,7 @@ def test_the_follower_is_a_confined_client_with_a_volume_of_its_own(command, sec
     assert not follower.get("secrets") and not follower.get("ports")
 
 
-def test_what_is_mounted_is_there() -> None:
+def test_mounted_directories_exist() -> None:
     for service in services().values():
         for volume in service["volumes"]:
             if volume.startswith("./"):

@@ -110,7 +110,7 @@ def test_rules_ask_for_metrics_that_exist() -> None:
     assert asked <= sample_names()
 
 
-def test_what_the_worker_rules_count_exists_at_zero() -> None:
+def test_the_counters_of_the_worker_rules_start_at_zero() -> None:
     """Otherwise `increase` would miss the first event."""
     sample = Worker(Client("127.0.0.1:1"), [job]).metrics.get_sample_value
     counters = re.findall(r'(kvstore_worker_\w+_total)(?:{outcome="(\w+)"})?(?:\[| )', WORKER_ALERTS)

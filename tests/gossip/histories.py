@@ -75,7 +75,7 @@ class History:
         child.leader = self.rng.choice(parent.replicas)
         self.shards[position] = replace(parent, end=key, version=parent.version + 1)
         self.shards.insert(position + 1, child)
-        self._tell(self.shards[position], child)
+        self._announce(self.shards[position], child)
 
     def merge(self, position: int) -> None:
         if position + 1 == len(self.shards):
@@ -84,7 +84,7 @@ class History:
         keeper = self.rng.choice((left, right))
         merged = replace(keeper, start=left.start, end=right.end, version=max(left.version, right.version) + 1)
         self.shards[position : position + 2] = [merged]
-        self._tell(merged)
+        self._announce(merged)
 
     def move(self, position: int) -> None:
         shard = self.shards[position]
@@ -92,15 +92,15 @@ class History:
         leaving = self.rng.choice([node for node in shard.replicas if node != shard.leader])
         replicas = tuple(self.rng.choice(others) if node == leaving else node for node in shard.replicas)
         self.shards[position] = replace(shard, conf=shard.conf + 1, replicas=replicas)
-        self._tell(self.shards[position])
+        self._announce(self.shards[position])
 
     def elect(self, position: int) -> None:
         shard = self.shards[position]
         term = shard.term + self.rng.randint(1, 3)
         self.shards[position] = replace(shard, term=term, leader=self.rng.choice(shard.replicas))
-        self._tell(self.shards[position])
+        self._announce(self.shards[position])
 
-    def _tell(self, *shards: Shard) -> None:
+    def _announce(self, *shards: Shard) -> None:
         self.reported += [shard.hint() for shard in shards]
 
     def _new_id(self) -> int:

@@ -28,7 +28,7 @@ from tests.gossip.datagrams import CLUSTER, ONE, OTHER, SECRET, THREE, TWO, chan
 
 @pytest.mark.parametrize("secrets", [(), (SECRET,), (SECRET, OTHER)])
 @pytest.mark.parametrize("size", [1, 100, PAYLOAD_BYTES_MAX])
-def test_what_was_sealed_is_opened_and_never_too_long(secrets: tuple[bytes, ...], size: int) -> None:
+def test_signed_datagrams_round_trip_within_the_size_limit(secrets: tuple[bytes, ...], size: int) -> None:
     payload = random.Random(size).randbytes(size)
     datagram = seal(ONE, secrets=secrets).wrap(payload)
     assert len(datagram) <= DATAGRAM_BYTES_MAX
@@ -55,7 +55,9 @@ def test_one_wrong_bit_anywhere_is_refused(place: int) -> None:
         (seal(ONE, secrets=(OTHER, SECRET)), seal(), Refusal.FORGED),  # the first secret is used for signing
     ],
 )
-def test_who_may_not(sender: PacketAuthenticator, receiver: PacketAuthenticator, refusal: Refusal) -> None:
+def test_unauthorized_senders_are_refused(
+    sender: PacketAuthenticator, receiver: PacketAuthenticator, refusal: Refusal
+) -> None:
     assert receiver.open(sender.wrap(b"x")) is refusal
 
 
@@ -74,7 +76,7 @@ def test_any_bytes_are_refused(data: bytes) -> None:
     assert isinstance(seal().open(data), Refusal)
 
 
-def test_during_a_rotation_nobody_is_refused() -> None:
+def test_nodes_at_adjacent_steps_of_a_rotation_accept_each_other() -> None:
     """Secrets rotate as old, (old, new), (new, old), new. Nodes at adjacent steps accept each other's datagrams."""
     steps = [(SECRET,), (SECRET, OTHER), (OTHER, SECRET), (OTHER,)]
     for one, two in itertools.pairwise(steps):
@@ -151,7 +153,7 @@ def test_a_restarted_receiver_learns_by_push_pull_what_is_old() -> None:
     assert restarted.open(recorded[15]) == b"x"
 
 
-def test_what_others_saw_counts_beside_what_was_seen_here() -> None:
+def test_a_peers_replay_window_merges_with_the_local_one() -> None:
     sender, receiver, witness = seal(ONE), seal(), seal(THREE)
     recorded = [sender.wrap(b"x") for _ in range(20)]
     assert witness.open(recorded[9]) == b"x"

@@ -37,7 +37,7 @@ def test_reported_no_more_than_the_limit() -> None:
     assert queue.bytes_waiting == 0
 
 
-def test_newer_news_replaces_older_and_starts_from_scratch() -> None:
+def test_a_newer_update_replaces_an_older_one_and_resets_its_count() -> None:
     queue = Broadcasts()
     queue.put("1", news("a"))
     queue.take(10, limit=3)
@@ -47,7 +47,7 @@ def test_newer_news_replaces_older_and_starts_from_scratch() -> None:
     assert [reported(queue) for _ in range(4)] == ["b", "b", "b", ""]
 
 
-def test_what_does_not_fit_waits_and_smaller_goes_first() -> None:
+def test_an_update_that_does_not_fit_waits_for_smaller_ones() -> None:
     queue = Broadcasts()
     queue.put("1", news("a", 50))
     queue.put("2", news("b", 10))

@@ -82,7 +82,7 @@ async def test_a_timer_that_is_due_at_once_is_compared_with_the_next(monkeypatch
         assert one.driver._timer is first
 
 
-async def test_who_is_cut_off_for_a_while_refutes() -> None:
+async def test_a_briefly_isolated_node_refutes_the_suspicion() -> None:
     """The node is cut off until it is suspected. TCP is blocked too, or the fallback probe would succeed."""
     async with cluster() as (one, two, three):
         for node in (one, two):
@@ -99,7 +99,7 @@ async def test_who_is_cut_off_for_a_while_refutes() -> None:
 
 
 @pytest.mark.medium
-async def test_tcp_saves_whom_datagrams_do_not_reach() -> None:
+async def test_tcp_probes_keep_a_member_alive_without_udp() -> None:
     """A firewall that blocks all UDP causes no suspicion, however long it lasts."""
     async with cluster(settings=TIME_FOR_TCP) as (one, two, three):
         three.endpoint.cut = True
@@ -110,7 +110,7 @@ async def test_tcp_saves_whom_datagrams_do_not_reach() -> None:
 
 
 @pytest.mark.parametrize("seconds", [0.45, 0.6])
-async def test_a_pause_during_a_tcp_probe_suspects_nobody(seconds, monkeypatch) -> None:
+async def test_a_pause_during_a_tcp_probe_causes_no_suspicion(seconds, monkeypatch) -> None:
     """The shorter pause outlasts the probe's deadline, and the longer one also the timeout of its connection."""
     async with cluster(2, settings=TIME_FOR_TCP) as (one, two):
         answers, paused = one.driver._push_pull.answers, []
@@ -178,7 +178,7 @@ def numbers_seen(node: Node) -> dict[str, tuple[int, int]]:
 
 
 @pytest.mark.medium
-async def test_a_rotation_of_the_secret_suspects_nobody() -> None:
+async def test_a_rotation_of_the_secret_causes_no_suspicion() -> None:
     async with cluster(secrets=(SECRET,)) as nodes:
         for step in ((SECRET, OTHER), (OTHER, SECRET), (OTHER,)):
             for node in nodes:
@@ -273,7 +273,7 @@ async def test_the_cluster_heals_when_each_was_alone() -> None:
 
 
 @pytest.mark.medium
-async def test_who_is_removed_permanently_has_left_and_stays_so() -> None:
+async def test_a_removed_member_stays_left() -> None:
     async with cluster() as (one, two, three):
         await three.stop()
         await until(lambda: two.state("n3") in (SUSPECT, DEAD))
@@ -366,7 +366,7 @@ async def test_a_flood_changes_nothing_and_costs_little(kind: str) -> None:
                 one.driver._on_datagram(datagram, ("127.0.0.1", 9))
 
 
-async def test_what_is_too_long_is_refused_and_not_cut() -> None:
+async def test_an_oversized_datagram_is_refused_and_not_truncated() -> None:
     async with cluster(1) as (one,):
         datagram = (
             PacketAuthenticator(cluster=CLUSTER, node=IDS["n9"], boots=1)

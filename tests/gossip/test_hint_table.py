@@ -45,7 +45,7 @@ def check_invariants(table: HintTable[Hint]) -> None:
         assert table.find(one.start) is one
 
 
-def tell(rng: random.Random, history: History) -> list[Hint]:
+def hints_about(rng: random.Random, history: History) -> list[Hint]:
     """A shuffled subset of the announced hints, with duplicates. It includes the newest ones."""
     share = rng.random()
     reported = [one for one in history.reported if rng.random() < share] + history.newest()
@@ -63,7 +63,7 @@ def test_true_histories_end_in_the_truth_in_any_order(seed: int) -> None:
         history.step()
     for _ in range(3):
         table = HintTable(overrides)
-        for hint in tell(rng, history):
+        for hint in hints_about(rng, history):
             table.merge(hint)
         check_invariants(table)
         assert list(table) == history.newest()

@@ -100,7 +100,7 @@ def test_one_election_is_known_to_all_within_a_second() -> None:
             world.run(5.0)
 
 
-def test_what_is_known_costs_nothing() -> None:
+def test_known_hints_cause_no_packets() -> None:
     """Probes carry digests, so hints that every node has cause no extra packets."""
     bare = World(seed=3)
     bare.found(10)
@@ -135,7 +135,7 @@ def test_a_node_with_a_thousand_leaderships_dies() -> None:
     assert world.packets() - before <= 4_000
 
 
-def test_what_two_halves_decided_is_known_to_all_when_they_meet() -> None:
+def test_hints_of_both_sides_spread_after_a_partition() -> None:
     world = settled(seed=7, count=10, shards=300)
     left, right = world.nodes[:5], world.nodes[5:]
     world.partition(left, right)

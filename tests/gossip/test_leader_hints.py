@@ -82,7 +82,7 @@ def test_a_lost_leadership_is_no_longer_sent() -> None:
     assert len(hints) == 2, "others hold it too, so that digests agree"
 
 
-def test_another_leaders_news_continues_where_this_node_has_lost() -> None:
+def test_a_newer_leaders_hint_spreads_after_this_node_lost_leadership() -> None:
     hints = hints_of(1)
     hints.announce([shard()])
     hints.receive([encode(shard(term=2, leader=2))], 0.0)
@@ -110,7 +110,7 @@ def test_news_is_passed_on_and_what_is_known_is_not() -> None:
     assert hints.pending == 0
 
 
-def test_what_comes_in_bulk_is_not_passed_on() -> None:
+def test_hints_received_in_bulk_are_not_rebroadcast() -> None:
     hints = hints_of(9)
     hints.receive(raw(even_shards(BULK_ITEMS + 1)), 0.0)
     assert len(hints) == BULK_ITEMS + 1
@@ -182,7 +182,7 @@ def test_a_full_queue_drops_what_was_sent_most() -> None:
     assert (queue.dropped, len(queue)) == (1, 1)
 
 
-def test_what_does_not_fit_waits_and_a_long_queue_is_not_searched() -> None:
+def test_a_hint_that_does_not_fit_waits_and_a_long_queue_is_not_searched() -> None:
     queue = HintQueue(1_000)
     queue.put(0, item("s", 5))
     for number in range(1, 100):

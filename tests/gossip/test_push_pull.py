@@ -129,7 +129,7 @@ async def test_a_probe_of_a_stopped_process_ends_in_time() -> None:
         b"\x91" * 10_000,
     ],
 )
-async def test_what_is_not_an_update_is_refused_by_name_and_changes_nothing(message: bytes) -> None:
+async def test_malformed_state_is_refused_by_name_and_changes_nothing(message: bytes) -> None:
     async with serving() as one, dialed(one) as other:
         await other.websocket.send_bytes(message)
         assert await fault_of_close(other.websocket) is Fault.MALFORMED
@@ -149,7 +149,7 @@ async def test_another_version_and_what_is_not_payload_are_refused_by_name() -> 
                 assert await fault_of_close(other.websocket) is Fault.MALFORMED
 
 
-async def test_who_breaks_off_anywhere_leaves_nothing() -> None:
+async def test_an_exchange_cut_at_any_point_leaves_no_partial_state() -> None:
     encoded = msgspec.msgpack.encode(FullState(FULL_STATE_VERSION, [PEER]))
     async with serving() as one:
         for messages in ([], [encoded[:5]], [encoded]):

@@ -30,7 +30,7 @@ def probed(roster: Roster) -> str:
 
 
 @pytest.mark.parametrize("seed", range(40))
-def test_nobody_is_probed_twice_or_left_out_when_others_come_and_go(seed: int) -> None:
+def test_each_member_is_probed_once_while_others_join_and_leave(seed: int) -> None:
     roster = roster_of(12, seed)
     early = [probed(roster) for _ in range(5)]
     roster.put(member(50), 0.0)

@@ -155,7 +155,7 @@ def test_a_leave_is_reported_and_known_to_be_sent() -> None:
     assert core.swim.view()[0].member.state is LEFT
 
 
-def test_a_leave_with_nobody_there_is_reported_at_once() -> None:
+def test_a_leave_without_peers_completes_at_once() -> None:
     core = Core()
     core.swim.leave(core.now)
     assert core.swim.left_spread()

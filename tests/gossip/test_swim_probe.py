@@ -36,7 +36,7 @@ def test_an_ack_ends_the_probe_and_reports_the_round_trip() -> None:
     assert core.state(1) is ALIVE
 
 
-def test_a_probe_that_nobody_answers_goes_through_all_its_steps() -> None:
+def test_an_unanswered_probe_goes_through_all_its_steps() -> None:
     core = Core(*(member(number) for number in range(1, 6)))
     ping = probed(core)
     began, target = core.now, target_of(ping)
@@ -299,6 +299,6 @@ def test_a_leaving_node_sends_no_probes() -> None:
     relay(core)
 
 
-def test_nobody_to_probe() -> None:
+def test_a_lone_member_sends_no_probe() -> None:
     core = Core()
     assert core.advance(5.0) == []

@@ -54,7 +54,7 @@ def test_any_order_of_updates_ends_in_one_state(reported: list[tuple[Member, int
 
 @settings(deadline=None)
 @given(st.lists(updates, max_size=8), st.lists(updates, max_size=8))
-def test_who_compares_everything_agrees(left: list[Member], right: list[Member]) -> None:
+def test_members_agree_after_a_full_exchange(left: list[Member], right: list[Member]) -> None:
     """Push-pull runs twice in both directions, because the second round carries refutations caused by the first."""
     cores = [Core(seed=number) for number in (1, 2)]
     cores[1].swim.declare_left(node_id(0), cores[1].now)

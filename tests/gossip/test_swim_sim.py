@@ -70,7 +70,7 @@ def test_members_join_one_by_one(loss: float) -> None:
 
 
 @pytest.mark.parametrize("loss", [0.0, 0.05, 0.2])
-def test_a_crash_is_known_to_all_and_accuses_nobody_else(loss: float) -> None:
+def test_a_crash_is_known_to_all_and_no_other_member_is_accused(loss: float) -> None:
     world = settled(4, 20, Network(loss=loss))
     victim = world.nodes[7]
     world.crash(victim)
@@ -93,7 +93,7 @@ def test_a_leave_is_no_death(loss: float) -> None:
     assert len(record.believers(LEFT)) == 19
 
 
-def test_who_is_suspected_wrongly_refutes() -> None:
+def test_a_wrongly_suspected_node_refutes() -> None:
     """A node that temporarily receives no packets is suspected, and refutes before it is declared dead."""
     world = settled(6, 20)
     victim = world.nodes[3]
@@ -164,7 +164,7 @@ def test_a_slow_node_harms_itself_at_most() -> None:
     assert slow.swim.health == 0
 
 
-def test_who_is_deaf_accuses_few() -> None:
+def test_a_node_that_receives_nothing_accuses_few() -> None:
     """A node sends but receives nothing. Without the local health score it would suspect a member every second."""
     world = settled(11, 20)
     deaf = world.nodes[3]
@@ -262,7 +262,7 @@ def test_same_seed_same_transcript() -> None:
 
 
 @pytest.mark.parametrize("count", [5, 10, 40])
-def test_who_misses_news_hears_it_from_its_next_probe(count: int) -> None:
+def test_a_missed_update_arrives_with_the_next_probe(count: int) -> None:
     """Missed updates are repaired without push-pull.
 
     An update is sent only a few times, and 20% of the packets are lost.

@@ -42,16 +42,16 @@ def test_an_update_from_a_packet(known_state: MemberState | None, reported: Memb
     core.hear(member(1, incarnation, reported), source=2)
     sent = core.advance(0.0)
     if known_state is None:
-        believed, tells = (incarnation, reported), not reported >= DEAD
+        believed, spreads = (incarnation, reported), not reported >= DEAD
     elif incarnation > 5 or (incarnation == 5 and reported > known_state):
-        believed, tells = (incarnation, reported), True
+        believed, spreads = (incarnation, reported), True
     else:
-        believed, tells = (5, known_state), False
+        believed, spreads = (5, known_state), False
     after = core.swim.member(node_id(1))
     assert after is not None
     assert (after.incarnation, after.state) == believed
     assert core.events == ([MemberChanged(before, after)] if before != after else [])
-    assert any(news.node == raw_id(1) for each in bodies(sent, Gossip) for news in each.news) == tells
+    assert any(news.node == raw_id(1) for each in bodies(sent, Gossip) for news in each.news) == spreads
 
 
 @pytest.mark.parametrize(("known_state", "reported"), list(itertools.product(KNOWN_STATES, MemberState)), ids=str)
@@ -76,7 +76,7 @@ def test_an_update_about_myself_is_refuted(reported: MemberState, incarnation: i
 
 
 @pytest.mark.parametrize(("reported", "incarnation"), list(itertools.product(MemberState, [4, 5, 6])), ids=str)
-def test_who_leaves_stays_so(reported: MemberState, incarnation: int) -> None:
+def test_a_leaving_member_does_not_refute(reported: MemberState, incarnation: int) -> None:
     core = core_that_believes(ALIVE)
     core.swim.leave(core.now)
     core.hear(member(0, incarnation, reported))
@@ -100,7 +100,7 @@ def test_every_ping_is_answered_and_suspects_are_notified(known_state: MemberSta
 
 
 @pytest.mark.parametrize("known_state", KNOWN_STATES, ids=str)
-def test_who_believes_otherwise_hears_the_latest_changes_again(known_state: MemberState | None) -> None:
+def test_a_member_with_another_view_gets_the_latest_updates_again(known_state: MemberState | None) -> None:
     core = core_that_believes(known_state)
     core.hear(member(3), source=2)
     core.advance(2.0)
@@ -136,7 +136,7 @@ def test_members_may_compare_payload(known_state: MemberState | None) -> None:
 
 @pytest.mark.parametrize("known_state", KNOWN_STATES, ids=str)
 @pytest.mark.parametrize("body", [Ack(9, raw_id(1), 0, 0), Nack(9, raw_id(1)), Gossip()], ids=lambda body: str(body))
-def test_what_nobody_waits_for_has_no_effect(known_state: MemberState | None, body: Ack | Nack | Gossip) -> None:
+def test_unsolicited_packets_have_no_effect(known_state: MemberState | None, body: Ack | Nack | Gossip) -> None:
     core = core_that_believes(known_state)
     view = core.swim.view()
     core.hear(body=body, source=1)

@@ -53,7 +53,7 @@ async def test_a_follower_hears_soon_of_what_nothing_follows() -> None:
 
 
 @simulated
-async def test_a_stale_read_does_not_wait_for_the_news() -> None:
+async def test_a_stale_read_does_not_wait_for_the_deferred_commit_index() -> None:
     """The follower asks the leader for a read index, and receives the commit index that it needs before the reply."""
     async with World(**QUIET) as world:
         leader = await world.leader()

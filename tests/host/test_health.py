@@ -115,7 +115,7 @@ def test_a_leader_whose_disk_is_slow_hands_over_and_may_lead_again(seconds: floa
 
 
 @pytest.mark.parametrize("seconds", [1.5, 3.0])
-def test_where_all_disks_are_slow_the_leader_stays(seconds: float) -> None:
+def test_the_leader_stays_if_all_disks_are_slow(seconds: float) -> None:
     """Writes are as slow as the disks. Repeated leader transfers would only make that worse."""
 
     @simulated

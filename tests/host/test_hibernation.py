@@ -254,7 +254,7 @@ def terms_of_running(world: World) -> dict[int, int]:
 
 
 @simulated
-async def test_a_dead_node_keeps_nobody_awake_and_is_brought_up_to_date_when_it_is_back() -> None:
+async def test_a_dead_node_keeps_no_group_awake_and_catches_up_on_return() -> None:
     async with World(more=10) as world:
         await spread(world)
         victim = world.founders[0]
@@ -423,7 +423,7 @@ async def test_a_write_at_a_sleeping_leader_that_was_replaced_is_not_acknowledge
 
 
 @simulated
-async def test_who_falls_asleep_when_its_leader_was_just_lost_is_woken() -> None:
+async def test_a_follower_that_hibernates_just_after_its_leader_died_is_woken() -> None:
     """The leader's last message arrives after the report of its death."""
     async with World() as world:
         await asleep(world)
@@ -545,7 +545,7 @@ def test_campaigns_are_bounded_and_every_group_has_a_leader_soon(monkeypatch: py
 
 @pytest.mark.medium
 @simulated
-async def test_nobody_campaigns_where_no_quorum_could_answer() -> None:
+async def test_no_group_campaigns_without_a_reachable_quorum() -> None:
     """Once a quorum is reachable again, all groups campaign in turn."""
     async with World(more=80) as world:
         await asleep(world)

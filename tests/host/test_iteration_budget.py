@@ -40,7 +40,7 @@ def turns(monkeypatch: pytest.MonkeyPatch) -> list[int]:
 
 
 @simulated
-async def test_what_a_turn_leaves_is_executed_in_the_next_ones(
+async def test_work_beyond_the_budget_runs_in_later_iterations(
     turns: list[int], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(proposals_module, "ENTRY_OPERATIONS_MAX", 2)  # held writes would share an entry
@@ -74,7 +74,7 @@ async def test_what_a_turn_leaves_is_executed_in_the_next_ones(
 
 
 @simulated
-async def test_nobody_is_starved(turns: list[int], monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_no_shard_is_starved(turns: list[int], monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(proposals_module, "ENTRY_OPERATIONS_MAX", 3)
     async with World(nodes=1, more=1) as world:
         (node,) = world.nodes.values()

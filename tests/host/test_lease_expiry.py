@@ -214,7 +214,7 @@ async def test_repeated_leader_changes_do_not_keep_a_lease_alive():
 
 
 @simulated
-async def test_what_refuses_grants(monkeypatch):
+async def test_conditions_that_refuse_grants(monkeypatch):
     async with World() as world:
         leader, grant = await world.leader(), GrantLease(0, 2, 1_000)
         leader.environment.cluster_version = version = ClusterVersion("0.2.0")

@@ -62,7 +62,7 @@ def test_another_boot_id_is_another_process_however_it_was_seen_before() -> None
         assert node.happens(UP, "2") == [PeerEvent.REPLACED]
 
 
-def test_only_the_first_evidence_is_news() -> None:
+def test_only_the_first_report_of_a_crash_is_a_change() -> None:
     liveness = Liveness(silent_ticks_max=3)
     assert liveness.on_gone("n")
     assert not liveness.on_gone("n")

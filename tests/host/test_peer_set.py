@@ -55,7 +55,7 @@ def test_a_former_one_lingers(neighbours: PeerSet) -> None:
     assert not neighbours.grew
 
 
-def test_who_comes_back_in_time_is_no_news(neighbours: PeerSet) -> None:
+def test_a_peer_that_returns_in_time_causes_no_change(neighbours: PeerSet) -> None:
     neighbours.settle(1, state(1, "abc"), 0)
     neighbours.nodes(0)
     neighbours.settle(1, state(1, "ab"), 100)

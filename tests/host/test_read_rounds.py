@@ -121,7 +121,7 @@ async def test_reads_of_one_turn_share_a_round() -> None:
 
 
 @simulated
-async def test_who_does_not_answer_is_passed_over() -> None:
+async def test_a_silent_peer_is_skipped() -> None:
     """The first read waits briefly for the silent peer, then the other peer confirms it.
 
     The next read does not wait.

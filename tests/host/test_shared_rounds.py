@@ -56,7 +56,7 @@ async def test_a_group_that_is_only_read_sleeps() -> None:
 
 
 @simulated
-async def test_who_was_replaced_and_does_not_know_it_answers_nothing() -> None:
+async def test_a_deposed_leader_serves_no_stale_read() -> None:
     """The old leader's ticks are stopped, and it receives only the messages of shared ReadIndex rounds."""
     async with World(seed=2) as world:
         old = await world.leader()

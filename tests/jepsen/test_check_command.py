@@ -164,7 +164,7 @@ def test_out_of_memory_is_unknown() -> None:
     assert "out of memory" in verdict.why
 
 
-def test_what_is_unknown_does_not_hide_what_is_illegal() -> None:
+def test_an_unknown_part_does_not_hide_an_illegal_one() -> None:
     """One part times out and another is illegal. The verdict is invalid whichever is checked first."""
     for lines in (1, HARD * 2):
         history = _hard()

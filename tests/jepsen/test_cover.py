@@ -32,7 +32,7 @@ BINARY = {"id": 6, "keyspace": "default", "start": "", "end_base64": "/w=="}
         ([shard(2, "", "m"), shard(3, "c", "m"), shard(4, "m", "")], "overlap: shard 2"),
     ],
 )  # fmt: skip
-def test_what_is_reported(rows: list[dict[str, Any]], expected: str) -> None:
+def test_faults_in_the_cover_are_reported(rows: list[dict[str, Any]], expected: str) -> None:
     found = list(complaints(rows))
     assert len(found) == (1 if expected else 0), found
     assert all(expected in one for one in found)

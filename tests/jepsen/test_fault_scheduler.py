@@ -88,7 +88,7 @@ def test_faults_take_at_most_a_minority_and_an_exclusive_fault_runs_alone_withou
     assert min(had.struck for had in one.strikes.values()) >= 4
 
 
-def test_what_an_earlier_run_had_no_time_for_goes_first() -> None:
+def test_faults_that_an_earlier_run_missed_go_first() -> None:
     for seed in range(10):
         nemeses = [nemesis(f"kind-{n}") for n in range(KINDS)]
         first = {"kind-3", "kind-7", "kind-8"}

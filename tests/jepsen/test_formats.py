@@ -187,7 +187,7 @@ def _written() -> bytes:
     return file.getvalue()
 
 
-def test_what_is_written_is_read(tmp_path: Path) -> None:
+def test_a_history_round_trips(tmp_path: Path) -> None:
     path = _file(tmp_path, _written())
     assert formats.guess(path) == "jsonl"
     history = formats.read(path)

@@ -117,7 +117,7 @@ def test_a_cycle_is_printed_with_its_reasons() -> None:
     ]
 
 
-def test_what_a_failed_transaction_appended_is_reported_and_goes_into_no_cycle() -> None:
+def test_a_visible_append_of_a_failed_transaction_is_reported_and_joins_no_cycle() -> None:
     history = _one_by_one(
         (FAIL, [("append", "x", 1), ("append", "y", 1)]),
         (OK, [("append", "x", 2)]),
@@ -146,7 +146,7 @@ def test_unknown_outcomes_may_have_happened_or_not() -> None:
 @pytest.mark.parametrize(
     "value", [None, (1,), (("write", "x", 1),), (("append", "x"),), (("append", "x", 1), ("append", "x", 1))]
 )
-def test_what_is_no_transaction_on_lists_is_refused(value: Value) -> None:
+def test_an_operation_that_is_not_a_list_transaction_is_refused(value: Value) -> None:
     with pytest.raises(ModelError):
         check(pair([Event(1, 0, "invoke", "txn", value=value)]))
 

@@ -92,7 +92,7 @@ def test_a_step(name: str, state: State, one: Operation, after: State) -> None:
         ("multi-register", operation("read")),
     ],
 )
-def test_what_is_not_of_the_model_is_refused(name: str, one: Operation) -> None:
+def test_an_operation_outside_the_model_is_refused(name: str, one: Operation) -> None:
     model = model_named(name)
     with pytest.raises(ModelError):
         model.step(model.initial(), one)

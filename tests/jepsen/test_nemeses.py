@@ -39,7 +39,7 @@ def test_a_minority_is_struck_at_most(tmp_path: Path, count: int) -> None:
     assert one.pick_all(["n1"]) == ([] if struck else ["n1"])
 
 
-async def test_replicas_are_moved_by_one_at_a_time_and_while_nobody_loses_any(tmp_path: Path) -> None:
+async def test_only_one_fault_moves_replicas_and_never_during_a_loss(tmp_path: Path) -> None:
     """Guards against losing one of a shard's last two replicas.
 
     A shard drops to two replicas if two moves add the same one, or if the placement driver also removes one.
@@ -72,7 +72,7 @@ async def test_replicas_are_moved_by_one_at_a_time_and_while_nobody_loses_any(tm
     assert one.losing == {loser}
 
 
-async def test_nobody_loses_anything_before_the_last_one_is_whole_again(tmp_path: Path) -> None:
+async def test_no_node_loses_data_until_the_previous_one_has_recovered(tmp_path: Path) -> None:
     one = attack(tmp_path, 5)
     (loser,) = one.lose()
     assert one.of(random.Random(2)).lose() == []
@@ -230,7 +230,7 @@ async def test_merges_are_skipped_where_the_store_has_none(tmp_path: Path, paths
     assert (await Merge(one).store_lacks() is not None) is lacks
 
 
-def test_who_takes_nodes_says_so(tmp_path: Path) -> None:
+def test_faults_declare_the_nodes_they_take(tmp_path: Path) -> None:
     """The scheduler relies on it."""
     taking = {name for name, kind in NEMESES.items() if kind.takes_nodes}
     assert taking == {

@@ -83,7 +83,7 @@ def _nasty() -> History:
     )
 
 
-def test_the_page_is_well_formed_and_asks_nobody(tmp_path: Path) -> None:
+def test_the_page_is_well_formed_and_loads_nothing_external(tmp_path: Path) -> None:
     checker, data = _parsed(_page(formats.read(write_register_log(tmp_path / "a.log", valid=False))))
     assert not any(name in ("src", "srcset", "action") for _, name, _ in checker.attributes)
     assert {value for _, name, value in checker.attributes if name == "href"} == {"data:,"}
@@ -114,7 +114,7 @@ def test_all_operations_and_the_contradiction_are_in_the_data(tmp_path: Path) ->
             assert len(part["orders"][0]["ops"]) == len(part["ops"])
 
 
-def test_what_operations_say_cannot_break_out_of_the_data() -> None:
+def test_the_text_of_operations_cannot_break_out_of_the_data() -> None:
     text = _page(_nasty())
     checker, data = _parsed(text)
     assert NASTY not in text

@@ -71,7 +71,7 @@ async def apply(workload: RegisterRest, op: Op) -> Any:
     return await workload.apply(None, op)  # type: ignore[arg-type]
 
 
-async def test_what_is_answered_is_done(exchanges: tuple[Exchanges, RegisterRest]) -> None:
+async def test_successful_responses_are_recorded_as_done(exchanges: tuple[Exchanges, RegisterRest]) -> None:
     server, workload = exchanges
     server.answers = [done(), value("3"), problem(404, "NOT_FOUND", "failed"), done(), done()]
     assert await apply(workload, Op("write", 1, 3)) == 3
@@ -161,7 +161,7 @@ async def test_one_sending_that_may_be_done_makes_all_unknown(
     assert not server.answers
 
 
-async def test_nobody_listens_and_nothing_can_have_been_done(exchanges: tuple[Exchanges, RegisterRest]) -> None:
+async def test_a_refused_connection_is_a_definite_failure(exchanges: tuple[Exchanges, RegisterRest]) -> None:
     _, workload = exchanges
     workload.endpoints = ["127.0.0.1:1"]
     with pytest.raises(KVError) as raised:

@@ -192,7 +192,7 @@ def test_nothing_is_seen_outside(tmp_path: Path) -> None:
     assert not list(tmp_path.iterdir()), "the secret is left"
 
 
-def test_what_ip_refuses_is_reported() -> None:
+def test_an_error_of_ip_is_reported() -> None:
     one = NetworkNamespace.new()
     with pytest.raises(OSError, match="no-such-device"):
         one.ip("link set no-such-device up")

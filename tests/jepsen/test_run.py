@@ -121,7 +121,7 @@ def test_a_folder_with_an_old_run_is_not_used_again(tmp_path: Path) -> None:
     assert "is not empty" in done.stderr
 
 
-def test_what_an_earlier_run_left_is_read_from_its_folder(tmp_path: Path) -> None:
+def test_the_remaining_faults_of_an_earlier_run_are_read_from_its_folder(tmp_path: Path) -> None:
     done = run("--time", "1", "--after", str(tmp_path), "--out", str(tmp_path / "out"))
     assert done.returncode == 2
     assert "does not contain a finished run" in done.stderr
@@ -214,7 +214,7 @@ async def test_a_node_that_ends_by_itself_is_reported(tmp_path: Path) -> None:
 
 
 @pytest.mark.slow
-async def test_who_is_removed_permanently_stays_dead_though_it_is_just_being_started(tmp_path: Path) -> None:
+async def test_a_node_removed_while_it_starts_stays_down(tmp_path: Path) -> None:
     """Guards against a run that fails because a rolling restart starts a node while it is being removed."""
     async with Cluster(tmp_path, 2, network=Switch(random.Random(7))) as cluster:
         await cluster.stop("n2")

@@ -111,7 +111,7 @@ def test_outages_and_the_faults_of_their_time(faults: list[tuple[Any, ...]], exp
     assert (outage.begin_ns / NS, outage.seconds, outage.faults) == (0.6, 5.4, expected)
 
 
-def test_where_nobody_asks_nobody_is_missed() -> None:
+def test_time_without_requests_is_not_an_outage() -> None:
     steps = [*write(1, 0.0, 0.5), *write(2, 0.6, 1.4, "info"), *write(3, 6.0, 6.1), *write(4, 6.2, 9.0, "info")]
     (outage,) = outages.find([history(*steps, *write(5, 9.1, 9.3))])
     assert (outage.begin_ns / NS, outage.seconds) == (6.2, pytest.approx(3.1))

@@ -44,12 +44,12 @@ def test_each_fate_is_counted(name: str, done: list[Done]) -> None:
     assert any(line == f"{name}: 1" for line in lines[1:]) is not counts.valid
 
 
-def test_what_was_read_once_must_stay_though_its_addition_is_unknown() -> None:
+def test_an_element_once_read_must_stay_though_its_addition_is_unknown() -> None:
     counts = count(_history((INFO, "add", 1), (OK, "read", (1,)), (OK, "read", ())))
     assert (counts.lost, counts.recovered) == ([(None, 1)], [(None, 1)])
 
 
-def test_what_overlaps_a_read_may_be_missing_from_it() -> None:
+def test_an_addition_that_overlaps_a_read_may_be_missing_from_it() -> None:
     events = [
         Event(1, 0, "invoke", "add", value=1),
         Event(2, 1, "invoke", "read"),

@@ -104,7 +104,7 @@ def test_a_node_with_a_damaged_file_starts_again_by_itself(lost: bytes) -> None:
 @pytest.mark.parametrize(
     ("error", "complaints"), [(Unavailable("this node does not lead it"), 0), (ValueError("a bug"), 1)]
 )
-def test_what_the_administration_says_when_nobody_waits_any_more(error: Exception, complaints: int) -> None:
+def test_late_admin_rejections_are_ignored_and_other_errors_reported(error: Exception, complaints: int) -> None:
     """A rejection that arrives after the timeout is ignored. Any other exception is still reported."""
 
     async def fail() -> None:
@@ -120,7 +120,7 @@ def test_what_the_administration_says_when_nobody_waits_any_more(error: Exceptio
     in_cluster(late)
 
 
-def test_nobody_loses_anything_before_a_move_is_whole() -> None:
+def test_no_node_loses_data_until_a_move_has_completed() -> None:
     """The placement driver and the move may each remove a replica from an over-replicated shard. Permanently killing a
     node at that point would destroy the majority."""
 
@@ -142,7 +142,7 @@ def test_nobody_loses_anything_before_a_move_is_whole() -> None:
 
 
 @pytest.mark.parametrize("name", ["pause", "kill-voter"])
-def test_who_was_killed_under_another_fault_runs_when_that_is_over(name: str) -> None:
+def test_a_node_killed_during_another_fault_runs_after_it(name: str) -> None:
     async def overlap(cluster: SimCluster, attack: Attack) -> None:
         fault, everybody = FAULTS[name](attack, random.Random(1)), FAULTS["kill-all"](attack, random.Random(2))
         await fault.inject()
@@ -204,7 +204,7 @@ def test_a_node_that_has_joined_must_not_end_by_itself() -> None:
         in_cluster(end)
 
 
-def test_nothing_is_whole_while_nobody_can_be_seen() -> None:
+def test_unreachable_nodes_do_not_count_as_recovered() -> None:
     """Otherwise a second node could lose its data before the first has recovered."""
 
     async def darken(cluster: SimCluster, attack: Attack) -> None:

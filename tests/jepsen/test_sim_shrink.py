@@ -50,7 +50,7 @@ def test_one_fault_and_two_operations_are_left_of_all() -> None:
     assert runs < 150
 
 
-def test_what_is_left_is_what_it_was() -> None:
+def test_shrinking_leaves_the_remaining_steps_unchanged() -> None:
     """An operation keeps its time and a fault its random generator, whatever else is removed."""
     plan = whole_plan()
     half = plan.keeping(strikes=plan.strikes[::2], steps=plan.steps[::2])

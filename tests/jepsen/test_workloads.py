@@ -93,7 +93,7 @@ def test_a_key_that_is_put_again_is_there_again() -> None:
     assert not judge("scan", *twice, *delete(1, 9), *scan([1]))[0]
 
 
-def test_a_delete_that_nobody_answered_takes_nothing_that_is_put_long_after_it() -> None:
+def test_an_unanswered_delete_cannot_remove_a_much_later_put() -> None:
     lost = [(3, "invoke", "delete", None, [1, 9], 0), (3, "info", "delete", None, [1, 9], 3_000)]
     for ms, valid in ((50_000, True), (70_000, False)):
         late = [(*step, ms) for step in (*put(1, 1), *scan([]))]
@@ -211,7 +211,7 @@ def test_transactions_are_judged_by_their_cycles() -> None:
     assert any(line.startswith("G-single") for line in lines), lines
 
 
-def test_what_is_complained_of_is_shown() -> None:
+def test_a_violation_is_shown_with_its_operations() -> None:
     judgement = WORKLOADS["scan"](random.Random(1)).judge(history(*put(1, 1), *scan([])))
     assert judgement.verdict is not None
     assert [len(example.core) for example in judgement.examples] == [2]  # the put, and the scan that lacks it

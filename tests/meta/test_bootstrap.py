@@ -155,7 +155,7 @@ async def test_wiped_first_founder_does_not_found_again() -> None:
     assert world.disks["n3"].cluster == cluster
 
 
-async def test_nobody_founds_while_one_is_silent() -> None:
+async def test_no_cluster_is_bootstrapped_while_a_founder_is_silent() -> None:
     world = World()
     starts = [asyncio.ensure_future(world.start(name, timeout_ms=60)) for name in ("n1", "n2")]
     errors = await asyncio.gather(*starts, return_exceptions=True)

@@ -92,7 +92,7 @@ def test_a_removed_member_holds_nothing_up_and_a_record_says_what_its_member_run
     assert raised.key == VERSION_KEY
 
 
-def test_what_a_node_believes_only_rises() -> None:
+def test_a_nodes_cluster_version_only_rises() -> None:
     version = ClusterVersion()
     assert (version.text, any(map(version.allows, Feature))) == (OLDEST, False)
     assert not any(version.allows(feature) for feature in Feature)
@@ -115,7 +115,7 @@ def test_a_report_of_a_node_that_says_no_version_is_read_and_so_is_one_with_more
 
 
 @simulated
-async def test_what_not_every_member_understands_is_refused_where_it_would_be_staged() -> None:
+async def test_a_command_above_the_cluster_version_is_refused_before_staging() -> None:
     async with World() as world:
         leader = await world.leader()
         version = leader.environment.cluster_version = ClusterVersion()

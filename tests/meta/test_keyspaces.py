@@ -40,7 +40,7 @@ def test_the_founders(nodes: dict[str, Any], shards: list[str], count: int, chos
     assert "".join(sorted(choose_founders(view, count))) == chosen
 
 
-def test_nobody_can_found() -> None:
+def test_creation_fails_if_no_node_can_bootstrap_the_shard() -> None:
     with pytest.raises(Unavailable):
         choose_founders(view_of("ab", down="ab"), 3)
 

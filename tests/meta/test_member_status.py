@@ -54,7 +54,7 @@ def test_without_records_a_former_node_is_not_listed_beside_its_successor() -> N
     assert [(row["name"], row["state"]) for row in rows] == [("n1", "alive")]
 
 
-def test_what_gossip_says_of_a_node_is_newer_than_its_record() -> None:
+def test_gossip_overrides_a_nodes_stored_record() -> None:
     (row,) = census(BOUND, [view(ALIVE)], 100.0)
     assert (row["address"], row["labels"], row["version"]) == ("new:1", {"zone": "a"}, "0.2")
     assert (row["round_trip_ms"], row["state_age_ms"], row["heard_age_ms"]) == (0.25, 10_000, 500)

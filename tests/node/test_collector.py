@@ -49,7 +49,7 @@ async def test_full_collections_come_by_themselves(monkeypatch: pytest.MonkeyPat
         end()
 
 
-async def test_what_takes_long_comes_seldom(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_slow_collections_are_scheduled_less_often(monkeypatch: pytest.MonkeyPatch) -> None:
     subject = Collector(Metrics(node="n1", process=False))
     end = subject.begin()
     try:
@@ -79,5 +79,5 @@ async def test_pauses_are_measured_and_all_is_given_back() -> None:
 @pytest.mark.parametrize(
     "held", [Entry(1, 1, data=b"x"), Message(MessageType.APPEND, to_id=1), write_request([])], ids=type
 )
-def test_what_there_is_by_the_ten_thousand_is_not_examined(held: object) -> None:
+def test_numerous_objects_are_not_tracked(held: object) -> None:
     assert not gc.is_tracked(held)

@@ -138,7 +138,7 @@ async def test_all_addresses_may_change_at_once() -> None:
             assert await later.get(b"k") == b"v"
 
 
-async def test_a_death_is_evidence_only_while_it_is_believed_and_nobody_is_connected(
+async def test_a_death_counts_only_while_gossip_reports_it_and_no_link_is_up(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     async with LocalCluster(nodes=2, **QUICK) as cluster:
@@ -162,7 +162,7 @@ async def test_a_death_is_evidence_only_while_it_is_believed_and_nobody_is_conne
         assert gone == [member.node]
 
 
-async def test_the_secret_is_changed_under_load_and_nobody_is_lost() -> None:
+async def test_the_secret_is_changed_under_load_without_losing_a_member() -> None:
     """Follows docs/security.md. After each step, one node is restarted and must be able to rejoin."""
     async with LocalCluster(nodes=3, cluster_secrets=(OLD,), **QUICK) as cluster, cluster.client() as kv:
         await all_alive(cluster)

@@ -164,7 +164,7 @@ async def test_metrics_of_a_node_with_traffic() -> None:
 @pytest.mark.parametrize(
     "path", ["/v1/shards", "/v1/members", "/v1/routes", "/v1/operators", "/v1/settings", "/v1/status"]
 )
-async def test_what_a_cluster_reports_is_what_the_openapi_document_says(path: str) -> None:
+async def test_responses_match_the_openapi_document(path: str) -> None:
     async with running() as (cluster, http), cluster.client() as kv:
         await kv.put(b"k", b"v")
         async with http.get(url(cluster, "n1", "/openapi.json")) as response:

@@ -83,7 +83,7 @@ async def test_a_replica_that_is_taken_off_is_copied_first(cluster: LocalCluster
     await cluster.until(refused)
 
 
-async def test_what_was_decided_about_other_replicas_is_decided_again(
+async def test_a_decision_based_on_other_replicas_is_made_again(
     cluster: LocalCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The driver found a surplus replica and allowed its removal without replacement. Another replica has since been

@@ -64,7 +64,7 @@ async def test_merges_under_load() -> None:
             assert node.metrics.merges == 3 * len(CUTS)
 
 
-async def test_what_is_refused_says_why(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_a_refused_merge_gives_its_reason(monkeypatch: pytest.MonkeyPatch) -> None:
     async with running() as (cluster, http), cluster.client() as client:
         await client.put_many([(key_of(number), b"v") for number in range(10)])
         status, answer = await ask(http, cluster, "n1", 2)

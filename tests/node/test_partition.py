@@ -77,7 +77,7 @@ async def test_partitioned_leader_answers_within_the_deadline(monkeypatch: pytes
 
 
 @pytest.mark.usefixtures("no_default_deadline")
-async def test_without_a_quorum_nobody_is_ready_and_nothing_hangs() -> None:
+async def test_without_a_quorum_no_node_is_ready_and_nothing_hangs() -> None:
     async with running() as (cluster, http):
         leader = await cluster.leader()
         for name in [one for one in cluster.nodes if one != leader]:

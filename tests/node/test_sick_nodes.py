@@ -319,7 +319,7 @@ async def test_one_slow_link_makes_no_node_unhealthy(nodes):
 
 
 @simulated_nodes()
-async def test_a_node_that_hears_nobody_says_so_until_it_hears_a_peer(nodes):
+async def test_an_isolated_node_reports_it_until_it_hears_a_peer(nodes):
     heal = nodes.cut("n1", "n2", "n3")
     await asyncio.sleep(10)
     assert [nodes.ailments(name) for name in nodes.names] == [["unreachable"], [], []]

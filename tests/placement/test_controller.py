@@ -130,7 +130,7 @@ def test_a_target_that_goes_out_of_service_ends_it_at_once() -> None:
     assert (operator.state, operator.error) == (State.FAILED, "d is no longer in service")
 
 
-def test_what_a_cancelled_operator_has_begun_is_undone() -> None:
+def test_the_steps_of_a_cancelled_operator_are_undone() -> None:
     rules = Thresholds(rest_seconds=0)
     view = with_shards(view_of("abcd", rules=rules), "abc")
     controller = OperatorController(view)

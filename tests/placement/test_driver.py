@@ -130,7 +130,7 @@ async def test_a_lost_node_may_be_given_up_unless_a_shard_needs_it_back(placemen
     assert not placement_service.driver.may_give_up("c"), "its disk may be all that is left of a majority"
 
 
-async def test_a_lost_node_may_have_a_shard_that_nobody_reports(placement_services: list[DriverRig]) -> None:
+async def test_a_lost_node_may_have_an_unreported_shard(placement_services: list[DriverRig]) -> None:
     rig = service_of(placement_services, ["abd"], "abcd")
     rig.driver = PlacementDriver(rig.leaders, now=rig.now, keyspaces=[7])
     rig.desired = DesiredState(thresholds=Thresholds(dead_after_seconds=20, rebalance=False))
@@ -171,7 +171,7 @@ async def test_a_drain_reports_how_long_it_takes(placement_services: list[Driver
     assert (progress["replicas"], progress["seconds_left"]) == (0, 0.0)
 
 
-async def test_a_drain_that_nobody_can_take_over_says_why(placement_services: list[DriverRig]) -> None:
+async def test_a_drain_without_a_target_says_why(placement_services: list[DriverRig]) -> None:
     placement_service = service_of(placement_services, ["abc"], "abc")
     placement_service.desired = DesiredState(draining={"c": "c"})
     await placement_service.seconds(3)
@@ -242,7 +242,7 @@ async def test_a_step_is_not_asked_for_again_on_other_replicas(
     assert placement_service.driver.describe()[-1]["state"] == "failed"
 
 
-async def test_what_cannot_be_done_ends_at_once(placement_services: list[DriverRig]) -> None:
+async def test_an_impossible_operator_ends_at_once(placement_services: list[DriverRig]) -> None:
     placement_service = service_of(placement_services, ["abc"], "abc")
     large = msgspec.structs.replace(placement_service.leaders.shards[2], data_bytes=99 << 20)
     placement_service.leaders.shards[2] = large
@@ -438,7 +438,7 @@ async def test_a_replica_can_just_go(placement_services: list[DriverRig]) -> Non
         placement_service.driver.take_off(77, "a", 0)
 
 
-async def test_who_wants_a_replica_gone_hears_that_the_operator_failed(placement_services: list[DriverRig]) -> None:
+async def test_a_replica_removal_reports_its_failed_operator(placement_services: list[DriverRig]) -> None:
     placement_service = service_of(placement_services, ["abc"], "abcd")
     await placement_service.second()
     placement_service.leaders.refuse = Invalid("no")

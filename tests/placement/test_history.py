@@ -66,7 +66,7 @@ async def test_the_next_driver_reports_its_predecessors_operators() -> None:
     await second.close()
 
 
-def test_what_was_in_progress_is_reported_as_abandoned() -> None:
+def test_an_unfinished_operator_is_reported_as_abandoned() -> None:
     book = read({})
     book.note(operator(7))
     writes, states = book.pending_writes(describe)

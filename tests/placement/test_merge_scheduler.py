@@ -87,12 +87,12 @@ def test_replicas_go_to_where_the_others_are(source: str, target: str, steps: st
         ("no neighbour", {"end": b"\0\0\0\1\2z"}),
     ],
 )
-def test_what_is_left_as_it_is(why: str, fields: dict[str, object]) -> None:
+def test_shards_that_are_not_merged(why: str, fields: dict[str, object]) -> None:
     view = one(neighbours(view_of("abcd", rules=RULES), "abc", "abc"), 2, **fields)
     assert not plans(view, merge), why
 
 
-def test_what_was_split_or_merged_lately_is_left_as_it_is() -> None:
+def test_a_recently_split_or_merged_shard_is_not_merged() -> None:
     view = neighbours(view_of("abc", rules=RULES), "abc", "abc")
     one(view, 2, version=2)
     assert not plans(view, merge)
@@ -102,7 +102,7 @@ def test_what_was_split_or_merged_lately_is_left_as_it_is() -> None:
     assert plans(view, merge)
 
 
-def test_never_where_nobody_wants_it() -> None:
+def test_no_merge_where_settings_forbid_it() -> None:
     assert not plans(neighbours(view_of("abc", rules=Thresholds(merge_bytes=0)), "abc", "abc"), merge)
     small = Thresholds(merge_after_seconds=0, split_bytes=4 * MIB)
     assert not plans(one(neighbours(view_of("abc", rules=small), "abc", "abc"), 2, data_bytes=MIB), merge), (

@@ -196,7 +196,7 @@ def test_drain_reports_how_far_it_is_and_what_blocks_it() -> None:
     assert drain_state(view, "d").done
 
 
-def test_what_is_blocked_is_left_out_of_what_a_drain_can_move() -> None:
+def test_blocked_replicas_do_not_count_as_movable() -> None:
     view = with_shards(view_of("abcde", draining="c", down="a"), "bcd", data_bytes=100 << 20)
     with_shards(view, "ac", first=3, data_bytes=30 << 20)
     state = drain_state(view, "c")

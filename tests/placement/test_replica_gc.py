@@ -39,13 +39,13 @@ from tests.replica.world import SHARD, SimNode, World, simulated
         ("split since", {"voters": ("a", "b"), "conf": 6, "version": 3}, True),
     ],
 )
-def test_who_is_gone(why: str, known: dict[str, Any], expected: bool) -> None:
+def test_replicas_that_are_collected(why: str, known: dict[str, Any], expected: bool) -> None:
     shard = ShardView(**{"id": 7, "keyspace": 1, "version": 2} | known)
     found = gone("n", [Orphan(7, 1_003, 2, 5, b"a"), Orphan(8, 1_004, 1, 1, b"b")], {7: shard}, Ranges({}))
     assert found == ([(7, 1_003)] if expected else []), why
 
 
-def test_whose_shard_is_over_is_gone() -> None:
+def test_a_replica_of_a_merged_shard_is_collected() -> None:
     whole = ShardView(id=6, keyspace=1, version=9, conf=1, voters=("a", "b"), start=b"a", end=b"m")
     ranges = Ranges({6: whole})
     ranges.add(whole)
@@ -79,7 +79,7 @@ class Fake:
         Fake(hears=True), Fake(asleep=True), Fake(installing=True), Fake(removed=True),
     ],
 )  # fmt: skip
-def test_who_is_not_named(replica: Fake) -> None:
+def test_replicas_that_are_never_reported(replica: Fake) -> None:
     watch = ReplicaCollector({7: replica})  # type: ignore[dict-item]
     assert all(watch.look(float(now)) == () for now in range(0, 1_000, 5))
 
@@ -141,7 +141,7 @@ async def test_one_whose_peers_are_gone_is_named_soon() -> None:
         assert named == {0: [], 5: [], 10: [], 15: [SHARD]}
 
 
-def test_who_is_named_and_when() -> None:
+def test_when_a_leaderless_replica_is_reported() -> None:
     replica = Fake()
     watch = ReplicaCollector({7: replica, 8: Fake(hears=True)})  # type: ignore[dict-item]
     named = [now for now in range(0, 500, 5) if watch.look(float(now)) == (Orphan(7, 3, 2, 5, b"a"),)]

@@ -76,7 +76,7 @@ async def test_it_is_open_where_the_meta_group_is_led_and_closes_with_the_term()
 
 
 @simulated
-async def test_what_it_sees_of_nodes() -> None:
+async def test_the_drivers_view_of_nodes() -> None:
     async with World() as world:
         leader = await leader_of(world)
         gossip = FakeGossip(world)

@@ -145,7 +145,7 @@ def test_a_leader_sends_again_what_was_lost(kind: MessageType) -> None:
     assert only(leader.step(kind, 2, lost=7, index=6), MessageType.APPEND) == []
 
 
-def test_what_was_lost_does_not_count() -> None:
+def test_acknowledgements_of_lost_entries_do_not_count() -> None:
     """After the leader answers the replica's read, an acknowledgement from before the loss must not commit anything.
 
     The replica considers itself recovered once its log reaches the returned read index.

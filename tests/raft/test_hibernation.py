@@ -54,7 +54,7 @@ def _sleeping_follower(**settings: Any) -> Lone:
     return replica
 
 
-def test_who_may_not_sleep() -> None:
+def test_conditions_that_prevent_hibernation() -> None:
     replica = Lone()
     assert not replica.node.sleep()
     leader = Lone()
@@ -151,7 +151,7 @@ def test_an_absent_member_gets_no_leadership_and_is_no_quorum() -> None:
     assert not leader.node.has_quorum_without({2, 3})
 
 
-def test_who_has_agreed_counts_as_active_while_the_group_sleeps() -> None:
+def test_a_peer_that_agreed_counts_as_active_during_hibernation() -> None:
     """A quorum check between two responses must not make the first peer look inactive while the group sleeps."""
     leader = _sleepy()
     assert leader.node.sleep()
@@ -165,7 +165,7 @@ def test_who_has_agreed_counts_as_active_while_the_group_sleeps() -> None:
     assert progress[3].is_active
 
 
-def test_a_leader_without_heartbeats_is_called_by_whom_another_wakes() -> None:
+def test_a_follower_woken_by_a_peer_wakes_its_leader() -> None:
     replica = _sleeping_follower()
     sent = replica.step(MessageType.PRE_VOTE, 3, term=2, index=2, log_term=1)
     assert [(message.type, message.to_id) for message in sent] == [(MessageType.WAKE, 2)], "and no vote for 3"
@@ -255,7 +255,7 @@ def test_the_tick_before_a_campaign_can_be_put_off() -> None:
 
 
 @pytest.mark.parametrize("wake", ["propose", "read", "change", "transfer", "wake", "message"])
-def test_what_wakes_a_leader(wake: str) -> None:
+def test_events_that_wake_a_leader(wake: str) -> None:
     leader = _asleep()
     leader.step(MessageType.HEARTBEAT_REPLY, 2)
     assert leader.node.asleep, "a late answer is no reason"

@@ -7,7 +7,7 @@ from raft import Message, MessageType
 from .lone import Lone, only
 
 
-def _news(sent: list[Message]) -> list[tuple[int, int]]:
+def _commits_sent(sent: list[Message]) -> list[tuple[int, int]]:
     """(peer, commit index) of each heartbeat that carries only the commit index."""
     return [(one.to_id, one.commit) for one in only(sent, MessageType.HEARTBEAT) if not one.context]
 
@@ -30,7 +30,7 @@ def test_it_waits_until_it_is_asked_for() -> None:
     assert sent == []
     assert leader.acknowledge(3) == []
     leader.node.tell_commit()
-    assert _news(leader.drain()) == [(2, commit), (3, commit)]
+    assert _commits_sent(leader.drain()) == [(2, commit), (3, commit)]
     leader.node.tell_commit()
     assert leader.drain() == []
 
@@ -39,8 +39,8 @@ def test_a_follower_without_the_entry_is_notified_later() -> None:
     """Its append is in progress. It gets the commit index once it has the entry."""
     leader, _ = _committed()
     leader.node.tell_commit()
-    assert _news(leader.drain()) == [(2, leader.node.commit)]
-    assert _news(leader.acknowledge(3)) == [(3, leader.node.commit)]
+    assert _commits_sent(leader.drain()) == [(2, leader.node.commit)]
+    assert _commits_sent(leader.acknowledge(3)) == [(3, leader.node.commit)]
     assert leader.acknowledge(3) == []
 
 
@@ -60,7 +60,7 @@ def test_a_heartbeat_carries_it() -> None:
     assert [one.commit for one in only(leader.tick(), MessageType.HEARTBEAT) if one.to_id == 2] == [commit]
     leader.node.tell_commit()
     assert leader.drain() == []
-    assert _news(leader.acknowledge(3)) == [(3, commit)]  # 3 acknowledged the entry after the heartbeat
+    assert _commits_sent(leader.acknowledge(3)) == [(3, commit)]  # 3 acknowledged the entry after the heartbeat
 
 
 def test_it_goes_before_the_read_index_that_rests_on_it() -> None:

@@ -206,7 +206,7 @@ def test_replacing_durable_entries() -> None:
     assert [entry.index for entry in tail.take_entries()] == [2, 3]
 
 
-def test_what_was_not_handed_out_cannot_be_durable() -> None:
+def test_entries_not_yet_handed_out_cannot_be_durable() -> None:
     tail = UnstableTail(offset=1)
     tail.append(entries_of([1, 1]))
     tail.stable_to(index=2, term=1)

@@ -199,7 +199,7 @@ def test_a_leader_hears_its_quorum_in_any_way() -> None:
     assert leader.node.role == Role.FOLLOWER
 
 
-def test_who_answers_is_active_whenever_it_is_asked() -> None:
+def test_a_responding_peer_is_always_reported_active() -> None:
     """This includes right after a quorum check, which a caller that polls once per election timeout may always hit."""
     leader = Lone()
     leader.lead_with_commit()
@@ -308,8 +308,8 @@ def test_the_first_leader_leads_the_first_term_without_a_vote() -> None:
 @pytest.mark.parametrize(
     "settings",
     [{"terms": [1], "term": 2, "vote": 2, "commit": 1}, {"terms": [1, 2], "vote": 1, "commit": 1}],
-    ids=["left to another one", "begun"],
+    ids=["voted for another", "term has begun"],
 )
-def test_nobody_else_inherits(settings: dict[str, Any]) -> None:
+def test_inherit_is_refused_in_other_states(settings: dict[str, Any]) -> None:
     with pytest.raises(AssertionError):
         Lone(**settings).node.inherit()

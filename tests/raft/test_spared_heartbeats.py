@@ -33,7 +33,7 @@ def test_the_next_one_comes_well_before_a_peer_would_campaign() -> None:
         assert len(only(leader.tick(), MessageType.HEARTBEAT)) == 2
 
 
-def test_where_peers_wait_for_few_heartbeats_an_append_stands_for_one() -> None:
+def test_with_a_short_election_timeout_an_append_replaces_only_one_heartbeat() -> None:
     leader = _busy(2, 3, election_ticks=4)
     assert only(leader.tick(), MessageType.HEARTBEAT) == []
     assert len(only(leader.tick(), MessageType.HEARTBEAT)) == 2

@@ -30,7 +30,7 @@ def test_all_replicas_of_a_node_report_one_epoch() -> None:
     assert first == second == support.epoch > 0
 
 
-def test_who_is_not_asked_does_not_report() -> None:
+def test_a_follower_reports_no_support_unless_asked() -> None:
     lone, _ = follower(Support(random.Random(1)))
     (reply,) = lone.step(MessageType.HEARTBEAT, context=encode_round(2))
     assert not reply.support

@@ -198,7 +198,7 @@ async def test_a_log_that_ends_before_the_state(tmp_path: Path) -> None:
     assert (found.last_index, found.last_term, found.applied) == (APPLIED + 1, 2, APPLIED)
 
 
-async def test_what_has_changed_since_the_survey_is_refused(tmp_path: Path) -> None:
+async def test_a_replica_that_changed_since_the_survey_is_refused(tmp_path: Path) -> None:
     await make(tmp_path, entries(WRITE))
     async with stopped_node(tmp_path) as node:
         plan = make_plan([survey(node)], new_cluster=NEW)

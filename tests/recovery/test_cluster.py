@@ -73,7 +73,7 @@ def _leads_something(cluster: LocalCluster, names: tuple[str, ...]) -> Callable[
     return leads
 
 
-async def test_what_is_dropped_goes_when_the_node_starts(tmp_path: Path) -> None:
+async def test_dropped_replicas_are_removed_when_the_node_starts(tmp_path: Path) -> None:
     """With two survivors, as if out of five, one keeps its replicas and replicates them to the other again."""
     async with LocalCluster(3, data=tmp_path, flush_interval_ms=500) as cluster, cluster.client() as client:
         data = await fill(cluster, client)

@@ -123,7 +123,7 @@ def test_the_most_advanced_continues(first: dict[str, Any], second: dict[str, An
         assert found == {"id1": Fate.DROP, "id2": Fate.DROP} | {keeper: Fate.KEEP}
 
 
-def test_what_stands_behind_a_change_that_may_not_have_been_committed_is_cut() -> None:
+def test_the_log_is_cut_at_a_change_that_may_be_uncommitted() -> None:
     (_, shard) = make_plan([node(1, replica(1, 1), replica(2, 1, reshaped_at=45))], new_cluster="new").shards
     assert (shard.unsure, shard.cut) == (4, 6)
     assert "a membership change, split or merge at index 40 is committed but not flushed" in reasons(
@@ -131,14 +131,14 @@ def test_what_stands_behind_a_change_that_may_not_have_been_committed_is_cut() -
     )
 
 
-def test_what_another_survivor_knows_to_be_committed_is_not_cut() -> None:
+def test_entries_that_another_survivor_knows_as_committed_are_not_cut() -> None:
     one = node(1, replica(1, 1, conf_state=FIVE), replica(2, 1, last=60, conf_state=FIVE, reshaped_at=45))
     other = replica(2, 2, last=55, conf_state=FIVE, applied=50, commit=50)
     (_, shard) = make_plan([one, node(2, replica(1, 2, conf_state=FIVE), other)], new_cluster="new").shards
     assert (shard.keeper, shard.last_index, shard.cut) == ("id2", 55, 0)
 
 
-def test_keys_that_nobody_has() -> None:
+def test_ranges_that_no_survivor_holds() -> None:
     assert "no survivor has the cluster's records" in reasons(node(1, replica(2, 1)))
     assert "no survivor has the keys from" in reasons(node(1, replica(1, 1)))
     left, right = replica(2, 1, range=("", "g")), replica(7, 1, range=("m", ""))

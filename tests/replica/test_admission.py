@@ -87,7 +87,7 @@ def test_a_slow_store_still_lets_a_thousand_callers_wait() -> None:
     assert WINDOW_MIN - 16 <= bench.waiting <= WINDOW_MIN + 16
 
 
-def test_a_pause_and_the_burst_behind_it_refuse_nobody() -> None:
+def test_a_pause_and_the_burst_after_it_cause_no_refusal() -> None:
     """The disk stalls for 2 s under a sustainable load, and the backlog then drains."""
     bench = Bench(20_000)
     bench.run(2, lambda at: 5_000)
@@ -111,7 +111,7 @@ def test_the_window_follows_a_store_that_becomes_faster() -> None:
     assert bench.admission.window < WINDOW_MAX
 
 
-def test_what_lasts_long_because_nobody_asks_says_nothing() -> None:
+def test_idle_time_does_not_change_the_window() -> None:
     admission = Admission()
     admission.on_done(1, waited_ms=5_000, now_ms=10_000)
     admission.on_done(1, waited_ms=5_000, now_ms=70_000)

@@ -55,7 +55,7 @@ def test_the_time_is_that_of_most(own: int, others: list[int], expected: int) ->
     assert time.wall_ms() - WALL == expected
 
 
-def test_it_continues_while_nobody_reports() -> None:
+def test_it_continues_without_reports() -> None:
     clock = ClockAt(WALL + HOUR)
     time = ClusterTime(clock)
     time.on_peer_clock("a", WALL)
@@ -64,7 +64,7 @@ def test_it_continues_while_nobody_reports() -> None:
     assert time.wall_ms() == WALL + 10_000
 
 
-def test_who_does_not_report_does_not_count() -> None:
+def test_a_silent_node_does_not_count() -> None:
     time = ClusterTime(ClockAt(WALL))
     time.on_peer_clock("old", WALL - HOUR)
     time.on_peer_clock("old", 0)

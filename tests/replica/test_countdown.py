@@ -242,7 +242,7 @@ def test_a_damaged_timer_delays_no_other(packed, monkeypatch):
     assert not node.deadlines
 
 
-def test_what_a_replica_remembers_of_start_times_is_bounded():
+def test_remembered_start_times_are_bounded():
     seen = seen_starts.SeenStarts()
     for serial in range(1, 2_000):
         seen = seen.extended(serial, serial, serial * 1_000)

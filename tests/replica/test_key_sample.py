@@ -44,7 +44,7 @@ def test_a_faster_load_does_not_make_the_time_shorter() -> None:
         assert sample.keys[0] < b"2"
 
 
-def test_what_was_answered_meanwhile_is_passed_over() -> None:
+def test_requests_answered_meanwhile_are_skipped() -> None:
     sample = KeySample()
     sample.set_pace(KEYS_A_SECOND)
     assert sample.is_due(5)

@@ -163,7 +163,7 @@ async def test_a_write_behind_the_freeze_in_the_log_is_refused_and_done_once() -
 
 
 @simulated
-async def test_what_a_freezing_shard_refuses() -> None:
+async def test_requests_that_a_freezing_shard_refuses() -> None:
     async with World(spare=1) as world:
         leader, mergers = await halves(world)
         await freeze(world, mergers)

@@ -152,7 +152,7 @@ class MergeStorm(Storm):
         except (KVError, TimeoutError) as error:
             self.refused.append(str(error))
 
-    def tell_who_is_over(self) -> None:
+    def remove_merged_sources(self) -> None:
         """Remove orphaned merge sources, as the placement driver does after some minutes.
 
         A node whose target replica was removed before it applied the merge would otherwise keep the source replica.
@@ -179,7 +179,7 @@ class MergeStorm(Storm):
                     node.host.mark(replica)
 
     def settled(self) -> bool:
-        self.tell_who_is_over()
+        self.remove_merged_sources()
         self.read_all()
         hosts = [node.host for node in self.world.nodes.values()]
         waits = any(host.core.frozen or host.environment.work.held for host in hosts)

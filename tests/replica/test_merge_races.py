@@ -60,7 +60,7 @@ async def test_a_target_that_was_taken_in_itself_lets_its_source_continue() -> N
 
 
 @simulated
-async def test_three_in_a_row_become_one_whoever_is_first() -> None:
+async def test_three_adjacent_shards_merge_in_either_order() -> None:
     async with World(flush_interval_ms=200) as world:
         _, mergers = await three(world)
         both = await asyncio.gather(
@@ -112,7 +112,7 @@ async def test_a_backup_that_waits_at_a_frozen_shard_learns_where_its_keys_are()
 
 
 @simulated
-async def test_who_took_a_shard_in_and_was_split_there_again_does_not_say_that_it_did_not() -> None:
+async def test_a_target_split_again_at_the_same_key_does_not_deny_the_merge() -> None:
     """Otherwise the source's leader, having lost the first response, would unfreeze the source."""
     async with World() as world:
         leader, mergers = await halves(world)

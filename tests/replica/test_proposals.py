@@ -98,7 +98,7 @@ def test_frames_of_many_operations_are_cut_into_entries(monkeypatch: pytest.Monk
         (TransferInProgress("moving"), Code.NOT_LEADER),
     ],
 )
-def test_what_the_core_refuses_is_refused_definitely(refusal: ProposalDropped, code: Code) -> None:
+def test_a_proposal_that_the_core_refuses_fails_definitely(refusal: ProposalDropped, code: Code) -> None:
     proposals, log = Proposals(), Log()
     log.refuses = refusal
     answers: list[Answer] = []

@@ -171,7 +171,7 @@ async def test_a_real_cluster_distinguishes_slow_disks_from_slow_peers(caplog: p
         assert cluster.nodes[leader].metrics.slow_requests >= 1
 
 
-async def test_writes_that_nobody_answers_are_reported_with_what_they_wait_for(
+async def test_unanswered_writes_are_reported_with_what_they_wait_for(
     caplog: pytest.LogCaptureFixture,
 ) -> None:
     async with LocalCluster(nodes=3, slow_request_ms=80) as cluster, cluster.client(timeout=0.5) as kv:

@@ -51,7 +51,7 @@ async def get(router: ShardRouter, *, timeout_ms: int = 1_000) -> Any:
 
 
 @simulated
-async def test_at_the_nodes_end_nobody_waits_for_news() -> None:
+async def test_after_shutdown_no_request_waits_for_routes() -> None:
     """Polling in a busy loop would block the event loop, and in virtual time it would never end."""
     router = router_with(Script(OK))
     waiting = asyncio.ensure_future(router.known(lambda: None, 1.0))
@@ -176,7 +176,7 @@ async def test_a_range_is_sent_only_in_the_epoch_in_which_it_was_cut() -> None:
     ],
     ids=str,
 )
-def test_what_another_try_would_not_change_is_reported_at_once(outcome: Refused, kind: type[KVError]) -> None:
+def test_an_error_that_a_retry_cannot_change_is_reported_at_once(outcome: Refused, kind: type[KVError]) -> None:
     @simulated
     async def body() -> None:
         script = Script(outcome, OK)

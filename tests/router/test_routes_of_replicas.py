@@ -37,7 +37,7 @@ async def test_every_replica_names_the_leader_and_its_successor() -> None:
 
 
 @simulated
-async def test_who_waits_on_a_follower_hears_of_the_next_leader() -> None:
+async def test_a_waiter_on_a_follower_learns_the_next_leader() -> None:
     async with World() as world:
         first = await world.leader()
         await asyncio.sleep(1.0)
@@ -58,7 +58,7 @@ async def test_who_waits_on_a_follower_hears_of_the_next_leader() -> None:
 
 
 @simulated
-async def test_a_replica_that_was_stopped_is_named_by_nobody() -> None:
+async def test_no_route_names_a_stopped_replica() -> None:
     async with World() as world:
         first = await world.leader()
         await world.until(lambda: all(named(node) == first.name for node in world.nodes.values()))

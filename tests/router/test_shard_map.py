@@ -276,7 +276,7 @@ def test_true_histories_end_in_the_truth(seed: int) -> None:
 # -- routes in other nodes' responses
 
 
-def test_what_an_answer_says_is_merged() -> None:
+def test_routes_in_a_response_are_merged() -> None:
     place = Place()
     place.hear(shard(term=2, leader=1))
     reported = place.routes[0]
@@ -394,7 +394,7 @@ def bounds_of(place: Place, number: int) -> tuple[bytes, bytes]:
 
 @settings(max_examples=40)
 @given(st.integers(0, 2**32))
-def test_who_follows_the_changes_has_what_is_shown(seed: int) -> None:
+def test_incremental_updates_yield_the_full_table(seed: int) -> None:
     """A client table that receives only incremental updates matches one that receives all routes."""
     rng = random.Random(seed)
     history = History(rng)
@@ -433,7 +433,7 @@ def test_a_look_up_among_thousands_builds_nothing() -> None:
 
 
 @simulated
-async def test_who_waits_is_woken_by_a_hint_a_replica_an_address_and_a_member() -> None:
+async def test_a_waiter_is_woken_by_a_hint_a_replica_an_address_and_a_member() -> None:
     loop = asyncio.get_running_loop()
     place = Place()
     place.hear(shard())
@@ -474,7 +474,7 @@ async def test_who_waits_is_woken_by_a_hint_a_replica_an_address_and_a_member() 
 
 
 @simulated
-async def test_nobody_is_woken_by_what_changes_nothing() -> None:
+async def test_an_update_that_changes_nothing_wakes_no_waiter() -> None:
     place = Place()
     place.hear(shard())
     began = asyncio.get_running_loop().time()
@@ -555,7 +555,7 @@ async def test_waiters_are_bounded() -> None:
 
 
 @simulated
-async def test_at_the_nodes_end_nobody_waits() -> None:
+async def test_shutdown_ends_all_waits() -> None:
     place = Place()
     version = place.map.version
     waiting = [asyncio.ensure_future(place.map.wait_changed(version, 30.0)) for _ in range(3)]

@@ -79,7 +79,7 @@ def test_a_key_that_no_store_can_hold_is_damage(operation: Mutation) -> None:
         b"\x01" + b"\x91" * 100_000,
     ],
 )
-def test_what_cannot_be_understood_is_damage(data: bytes) -> None:
+def test_an_undecodable_command_is_damage(data: bytes) -> None:
     """This includes commands and fields of a later version: a replica that skipped them would diverge."""
     with pytest.raises(DamagedRecord):
         decode_all(data)

@@ -68,7 +68,7 @@ def test_the_whole() -> None:
         ({}, VOTERS, {"keyspace": 3}, Code.INVALID),
     ],
 )
-def test_what_is_not_taken_in(
+def test_merges_that_the_target_refuses(
     left: dict[str, object], conf_state: ConfState, source: dict[str, object], code: Code
 ) -> None:
     target = msgspec.structs.replace(LEFT, **left)
@@ -91,7 +91,7 @@ def test_what_is_not_taken_in(
         ({}, ConfState((1, 2), (3,)), Code.CONFLICT),
     ],
 )
-def test_what_does_not_freeze(prepare: dict[str, object], conf_state: ConfState, code: Code) -> None:
+def test_freezes_that_the_source_refuses(prepare: dict[str, object], conf_state: ConfState, code: Code) -> None:
     asked = msgspec.structs.replace(prepare_of(RIGHT, LEFT), **prepare)
     refused = refuses_freeze(RIGHT, conf_state, asked)
     assert isinstance(refused, Failure)
@@ -99,7 +99,7 @@ def test_what_does_not_freeze(prepare: dict[str, object], conf_state: ConfState,
     assert refuses_freeze(RIGHT, VOTERS, prepare_of(RIGHT, LEFT)) is None
 
 
-def test_who_is_over() -> None:
+def test_descriptors_that_show_a_shard_was_merged() -> None:
     whole = msgspec.structs.replace(LEFT, end=RIGHT.end, version=10)
     assert is_over(RIGHT, whole)
     assert not is_over(RIGHT, LEFT)

@@ -272,7 +272,7 @@ def test_results_of_an_entry_carry_a_bounded_number_of_bytes() -> None:
     assert machine.state.get(b"d") is None
 
 
-def test_what_batches_read_counts_too() -> None:
+def test_reads_of_batches_count_towards_the_result_limit() -> None:
     machine = Machine(StateLimits(result_bytes_max=100))
     machine.plain(Put(0, b"a", b"v" * 60))
     batch = Batch(0, [Get(0, b"a"), Put(0, b"b", b"")])

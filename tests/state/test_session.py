@@ -89,7 +89,7 @@ def test_many_answers_are_taken_up_in_steps(in_order: bool, monkeypatch: pytest.
 
 
 @pytest.mark.skipif(sys.version_info >= (3, 14), reason="this Python's collector looks at every dictionary")
-def test_what_is_remembered_is_nothing_for_the_garbage_collector() -> None:
+def test_stored_results_are_not_tracked_by_the_garbage_collector() -> None:
     """With 100,000 clients on a node with many shards, tracked objects cause garbage collection pauses of 0.5 s."""
     session = Session(0)
     session.remember(1, Answer(1, 5))

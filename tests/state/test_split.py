@@ -234,7 +234,7 @@ def test_first_flush_of_a_child_writes_every_session() -> None:
     assert not machine.state.change().sessions, "the parent has nothing of the kind"
 
 
-def test_what_is_flushed_is_what_was_there_when_it_began() -> None:
+def test_a_flush_writes_the_sessions_as_of_its_start() -> None:
     """Sessions are encoded long after the freeze, but with their contents at the freeze.
 
     In between, the test grows, shrinks and evicts sessions.

@@ -162,7 +162,7 @@ def test_no_stamp_is_given_below_one_that_was_applied() -> None:
     assert clock.next(WALL, BOOT + 1_010) == WALL + HOUR + 500
 
 
-def test_what_was_given_and_never_applied_is_forgotten() -> None:
+def test_a_timestamp_that_was_never_applied_is_forgotten() -> None:
     """The leader is deposed with a timestamp in flight, and is re-elected after another has led for a while."""
     clock = led()
     clock.next(WALL + 2_000, BOOT + 1_000)  # lost with its entry

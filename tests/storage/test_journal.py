@@ -187,7 +187,7 @@ async def test_lmdb_has_everything_after_a_close(tmp_path: Path) -> None:
         assert all(txn.get(log_key(1, LogKind.ENTRY, index)) for index in range(1, 11))
 
 
-async def test_what_comes_while_lmdb_is_far_behind_waits(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_writes_wait_while_lmdb_is_far_behind(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(journaled_env, "JOURNAL_BYTES_MAX", 200 * KIB)
     store = open_log(tmp_path, store_bytes=50 * KIB, segment_bytes=64 * KIB)
     reported: list[int] = []

@@ -38,7 +38,7 @@ def test_absence_is_held_as_well() -> None:
     assert (cache.records, cache.bytes) == ({}, 0)
 
 
-def test_what_is_larger_than_all_is_not_kept() -> None:
+def test_a_record_larger_than_the_cache_is_not_kept() -> None:
     cache = RecordCache(500)
     cache.add(b"k", Record(b"v" * 1_000, 1, 1, 1))
     assert (cache.records, cache.bytes) == ({}, 0)

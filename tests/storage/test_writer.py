@@ -37,7 +37,7 @@ def writer_of(commits: Commits, **options: object) -> WriterThread[int]:
     return WriterThread("test", loop=loop, commit=commits, on_fatal=fail, **options)  # type: ignore[arg-type]
 
 
-async def test_what_comes_during_a_commit_is_the_next_batch() -> None:
+async def test_writes_that_arrive_during_a_commit_form_the_next_batch() -> None:
     commits, reported = Commits(), list[int]()
     reported_commits: list[int] = []
     writer = writer_of(commits, on_commit=lambda seconds, jobs: reported_commits.append(jobs))
@@ -160,7 +160,7 @@ async def test_a_slice_that_is_held_up_does_not_hold_the_loop() -> None:
             await asyncio.to_thread(thread.join)
 
 
-async def test_a_released_pacer_asks_nobody() -> None:
+async def test_a_released_pacer_does_not_block_its_thread() -> None:
     pacer = Pacer(asyncio.get_running_loop())
     waiting = threading.Event()
 

@@ -108,7 +108,7 @@ def test_a_node_certificate_is_not_a_ca(company):
         (CA, ("keyUsage=digitalSignature,keyCertSign",), "the certificate or its CA to conform to RFC 5280."),
     ],
 )
-def test_what_strict_clients_refuse_is_named_and_served(company, caplog, ca, node, remedy):
+def test_a_certificate_that_strict_clients_refuse_is_served_with_a_warning(company, caplog, ca, node, remedy):
     company.issue("ours", "root", *ca)
     company.issue("node", "ours", *NODE, *node)
     company.tls("node", "ours")

@@ -49,7 +49,7 @@ async def test_a_full_socket_is_reported_and_waited_for() -> None:
     assert full > 0
 
 
-async def test_what_sending_raises_is_raised() -> None:
+async def test_an_error_of_the_send_is_raised() -> None:
     async def broken() -> None:
         raise ConnectionResetError
 

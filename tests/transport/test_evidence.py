@@ -17,12 +17,12 @@ from tests.transport.rig import FAST, Node, heartbeat
 pytestmark = pytest.mark.usefixtures("nothing_left_behind")
 
 
-async def test_nobody_listens() -> None:
+async def test_a_closed_port_is_refused() -> None:
     assert await probe(f"127.0.0.1:{free_port()}", seconds_max=1) is Reach.REFUSED
     assert await probe(f"localhost:{free_port()}", seconds_max=1) is Reach.REFUSED  # every resolved address refuses
 
 
-async def test_somebody_listens() -> None:
+async def test_a_listening_port_is_open() -> None:
     with socket.create_server(("127.0.0.1", 0)) as server:
         port = server.getsockname()[1]
         assert await probe(f"127.0.0.1:{port}", seconds_max=1) is Reach.OPEN

@@ -54,7 +54,7 @@ NONCE = bytes(range(32))
         (replace(HELLO, to_node=IDS["n3"]), "", Fault.NODE_MISMATCH),
     ],
 )
-def test_who_may_connect(hello: PeerHello, expected: str, fault: Fault | None) -> None:
+def test_peers_that_may_connect(hello: PeerHello, expected: str, fault: Fault | None) -> None:
     if fault is None:
         check_hello(hello, ME, expected=expected)
         return

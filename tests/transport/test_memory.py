@@ -98,7 +98,7 @@ async def test_a_partition_is_silence_and_no_evidence() -> None:
 
 
 @simulated
-async def test_what_a_short_cut_held_arrives_late_and_in_order() -> None:
+async def test_messages_held_by_a_short_cut_arrive_late_and_in_order() -> None:
     world = await begin()
     world.network.cut([N1], [N2])
     for index in range(5):

@@ -174,7 +174,7 @@ async def test_a_handler_that_fails_refuses_and_is_reported(
     assert "failed to install" in caplog.text
 
 
-async def test_what_reading_a_chunk_raises_comes_out_of_send(pair: tuple[Node, Node]) -> None:
+async def test_an_error_reading_a_chunk_is_raised_by_send(pair: tuple[Node, Node]) -> None:
     async def read(number: int) -> bytes | None:
         if number == 2:
             raise KeyError("the snapshot is no longer kept")

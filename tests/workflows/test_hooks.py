@@ -95,7 +95,7 @@ async def test_a_lifespan_that_raises_leaves_no_worker(cluster, kv, runs):
 
 
 @simulated
-async def test_what_is_not_a_hook_is_refused(cluster, kv, runs):
+async def test_an_invalid_hook_is_refused(cluster, kv, runs):
     def undecorated():
         yield
 

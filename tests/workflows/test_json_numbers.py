@@ -55,7 +55,7 @@ def test_generated_documents_arrive_exactly(seed):
         assert msgspec.msgpack.decode(envelope.split(data)[0]) == msgspec.json.decode(text)  # for older releases
 
 
-def test_what_was_accepted_without_digits_still_is():
+def test_numbers_accepted_without_their_digits_are_still_accepted():
     [value] = parse_json(f"[{', '.join([LONG] * 100)}]")
     assert json_numbers.encode(value, 1_000) == msgspec.msgpack.encode([1.0] * 100)
     raw = payload.PLAIN.reading(noted=True).decode(json_numbers.encode(value, 10_000), list[msgspec.Raw])

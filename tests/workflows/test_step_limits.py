@@ -118,7 +118,7 @@ def test_a_loop_in_an_older_run_takes_turns_with_newer_runs(limits):
 
 
 @simulated
-async def test_runs_that_have_left_the_line_hold_nobody_up(cluster, kv, runs):
+async def test_runs_that_have_left_the_line_delay_no_other(cluster, kv, runs):
     service = Service(seconds=10, concurrency=1)
     async with Worker(kv, [service.flow]):
         await reach(cluster, runs, await runs.start(service.flow, "first"), "running")

@@ -225,7 +225,7 @@ async def test_no_step_sees_a_value_that_a_crash_can_change(driver):
 @pytest.mark.parametrize("as_json", [False, True])
 @pytest.mark.parametrize("added", ["id", "_id"])
 @driven
-async def test_what_a_deployment_adds_gets_its_default_once(driver, as_json, added):
+async def test_a_field_added_by_a_deployment_gets_its_default_once(driver, as_json, added):
     def deployed(*names):
         body = {
             name: (pydantic.PrivateAttr if "_" in name else pydantic.Field)(default_factory=uuid4) for name in names
@@ -591,7 +591,7 @@ class Problem(Exception):
         self.cents *= 100
 
 
-def test_what_hooks_make_of_fields_and_nested_instances_is_kept():
+def test_the_results_of_hooks_on_fields_and_nested_instances_are_kept():
     data = {"items": [{"name": "tea"}], "counts": {"a": 1}, "groups": {}, "cents": 5}
     received = payload.PLAIN.receive(payload.encode(data), Cart, "the cart")
     assert received.validated
@@ -641,7 +641,7 @@ def test_a_pattern_keeps_its_flags_and_a_deque_its_maxlen():
 
 
 @pytest.mark.parametrize("define", [dataclass(init=False), attrs.define(init=False, slots=False)])
-def test_what_a_custom_init_sets_is_kept(define):
+def test_attributes_set_by_a_custom_init_are_kept(define):
     @define
     class Stamped:
         cents: int

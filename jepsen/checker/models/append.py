@@ -43,7 +43,7 @@ class AppendStore(Model):
                 if one.f != "get":
                     raise ModelError(one, "an append-only store supports only strings")
                 return Bound(self, useful, Impossible(one, f"{one.output!r} is not a string"))
-        if _tell_apart(useful):
+        if _decode_uniquely(useful):
             return _bind_decoded(self, useful)
         return Bound(_Prefixes(sorted({str(one.output) for one in useful if one.f == "get"})), useful)
 
@@ -60,23 +60,23 @@ class _Prefixes(AppendStore):
 
     def step(self, state: State, operation: Operation) -> State:
         if operation.f == "put":
-            return self._told(super().step("", operation))
+            return self._if_observed(super().step("", operation))
         if state is LOST:
             return ILLEGAL if operation.f == "get" else LOST
         after = super().step(state, operation)
-        return after if operation.f == "get" else self._told(after)
+        return after if operation.f == "get" else self._if_observed(after)
 
     def reachable(self, state: State, observer: Operation) -> bool:
         assert isinstance(observer.output, str)
         return isinstance(state, str) and observer.output.startswith(state)
 
-    def _told(self, state: State) -> State:
+    def _if_observed(self, state: State) -> State:
         assert isinstance(state, str)
         place = bisect_left(self._outputs, state)
         return state if place < len(self._outputs) and self._outputs[place].startswith(state) else LOST
 
 
-def _tell_apart(operations: Sequence[Operation]) -> bool:
+def _decode_uniquely(operations: Sequence[Operation]) -> bool:
     """Whether strings decode uniquely into operations: no value is empty or a suffix of another."""
     ends = sorted(str(one.input)[::-1] for one in operations if one.f != "get")
     return all(not after.startswith(end) for end, after in pairwise(ends)) and "" not in ends

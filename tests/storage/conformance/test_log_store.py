@@ -158,7 +158,7 @@ async def test_compaction_keeps_the_term(backend: Backend) -> None:
     assert (log.first_index(), log.last_index(), log.term(300)) == (301, 300, 1)
 
 
-async def test_what_is_compacted_is_swept_from_the_disk(backend: Backend) -> None:
+async def test_compacted_entries_are_swept_from_the_disk(backend: Backend) -> None:
     store = backend.log()
     count = 20 * SWEEP_PER_STORE
     await put(store, entries=entries(1, count))
@@ -232,7 +232,7 @@ async def test_dones_come_in_order_and_a_barrier_waits_for_all(backend: Backend)
     assert order == ["a", "barrier", "b"]
 
 
-async def test_what_is_reported_durable_survives_a_crash(backend: Backend) -> None:
+async def test_entries_reported_durable_survive_a_crash(backend: Backend) -> None:
     store = backend.log()
     reported = 0
 
@@ -260,7 +260,7 @@ async def test_queued_bytes(backend: Backend) -> None:
     assert store.queued_bytes == 0
 
 
-async def test_how_long_the_oldest_write_waits(backend: Backend) -> None:
+async def test_wait_seconds_is_the_age_of_the_oldest_write(backend: Backend) -> None:
     store = backend.log()
     assert store.wait_seconds == 0
     store.submit([LogWrite(GROUP, entries=entries(1, 1))], _no)

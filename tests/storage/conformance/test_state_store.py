@@ -494,7 +494,7 @@ async def test_install_replaces_the_range(backend: Backend) -> None:
         store = backend.state()
 
 
-async def test_what_was_read_before_a_range_is_replaced_is_not_at_hand_behind_it(backend: Backend) -> None:
+async def test_replacing_a_range_invalidates_cached_reads(backend: Backend) -> None:
     """An install or a destruction invalidates cached records and cached misses, also when there are many."""
     store = await filled(backend, 100)
     head, chunks = await snapshot_of(store, 2)
