@@ -8,6 +8,7 @@ Invariant: entries are applied once, in order; `state.applied_index` and Raft's 
            except in a witness.
 Invariant: the commit index is persisted soon after a membership change, split or merge step is applied. Recovery from
            a lost majority (kvstore/recovery) truncates a log at such an entry unless it is known to be committed.
+Invariant: an entry that was proposed here over DELAY_MS ago begins no new wait for a slice, however large it is.
 Invariant: a follower applies no writes while the memory tables are full. Its log still grows, on disk.
 Invariant: an assertion that fails here stops only this replica. It would recur on every node at every restart.
 """
@@ -22,6 +23,7 @@ from kvstore.base.limits import APPLIED_PER_ITERATION_MAX, APPLY_SECONDS_MAX, CO
 from kvstore.base.pool import BULK, SMALL
 from kvstore.operations import Failure, Result
 from kvstore.replica import large_results, read_path
+from kvstore.replica.admission import DELAY_MS
 from kvstore.replica.loading import Loading
 from kvstore.replica.membership import ConfContext, changed_descriptor, decode_context
 from kvstore.replica.merges import HandOver, apply_merge_step
@@ -84,7 +86,7 @@ class Applier:
                 entry, state = committed[0], replica.state
                 deleting = state is not None and state.deletion is not None
                 large = deleting or len(entry.data) > LARGE_ENTRY_BYTES  # a delete's entries are short but slow
-                if large and not (in_slice or work.is_free):
+                if large and not (in_slice or work.is_free or _is_overdue(replica, entry)):
                     environment.work.large_entries[replica.group] = None
                     break
                 if not in_slice and not self.may_apply():
@@ -218,6 +220,16 @@ def _decoded(entry: Entry, own: ProposedEntry | None) -> Decoded:
     if own is None:
         return decode_entry(entry.data)
     return own.stamp, own.admin, [request.write for request in own.requests]
+
+
+def _is_overdue(replica: Replica, entry: Entry) -> bool:
+    """Whether a large entry has waited so long since its proposal here that it must not wait for a slice as well.
+
+    Lease renewals cannot pass it. An overloaded node has only a few slices a second, and each applies no more than the
+    entries that Raft has handed over, so the queue would outlast short leases.
+    """
+    own = replica.proposals.peek(index=entry.index, term=entry.term)
+    return own is not None and replica.environment.slow.iteration_ms - own.proposed_ms > DELAY_MS
 
 
 def _load_more(replica: Replica, entry: Entry) -> bool:

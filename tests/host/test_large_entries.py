@@ -9,8 +9,9 @@ from kvstore.base.errors import DamagedRecord
 from kvstore.base.limits import MIB, SLICE_SECONDS
 from kvstore.operations import Batch, Compare, Delete, DeleteRange, Get, Incr, Put, Scan, Txn
 from kvstore.operations.etcd import NestedTxn, Remove, Update
-from kvstore.operations.leases import RevokeLease
+from kvstore.operations.leases import GrantLease, RenewLease, RevokeLease
 from kvstore.operations.traits import named_keys
+from kvstore.replica.admission import DELAY_MS
 from kvstore.replica.environment import KeyspaceSettings
 from kvstore.replica.proposals import ProposedEntry
 from kvstore.replica.requests import WriteRequest
@@ -120,6 +121,24 @@ async def test_loading_is_bounded_and_leaves_damage_to_the_write(monkeypatch):
         assert list(store.preload(keys)) == []
         await leader.mutate(batch(b"new"))
         assert leader.replica.corrupt
+
+
+@simulated
+async def test_overdue_entries_need_no_slice_and_so_hold_up_no_renewal(monkeypatch):
+    """An overloaded node has few slices. If its leaders applied only in those, their queues would outlast leases."""
+    async with World() as world:
+        leader = await cold_leader(world)
+        await leader.mutate(GrantLease(0, 7, 60_000))
+        write, _ = await hold_back(leader, monkeypatch)
+        waiting = [write, leader.mutate(batch(b"newer")), leader.mutate(RenewLease(0, 7))]
+        await asyncio.sleep(0.5 * DELAY_MS / 1_000)
+        assert not any(one.done() for one in waiting)
+        await asyncio.sleep(DELAY_MS / 1_000)
+        waiting.append(leader.mutate(RenewLease(0, 7)))
+        await asyncio.wait(waiting, timeout=0.1)
+        assert all(one.done() for one in waiting)
+        assert waiting[-1].result().results == [60_000]
+        assert (await leader.get(KEYS[-1])).results[0].value == b"newer"
 
 
 @simulated
