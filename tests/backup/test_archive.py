@@ -10,6 +10,7 @@ import io
 import random
 import subprocess
 import sys
+import subprocess
 import tarfile
 from pathlib import Path
 
@@ -91,12 +92,13 @@ def test_a_name_is_never_taken_from_another_file(tmp_path: Path) -> None:
     assert [one.name for one in (tmp_path / "monday.tar.part").iterdir()] == ["piece-000001.kvb"]
 
 
-def test_tar_makes_the_folder_of_it(tmp_path: Path) -> None:
+def test_tar_unpacks_a_backup_file_into_a_backup_directory(tmp_path: Path) -> None:
     path, folder = tmp_path / "monday.tar", tmp_path / "monday"
     take_backup(path)
     with tarfile.open(path) as tar:
         assert tar.getnames() == ["piece-000001.kvb", "piece-000002.kvb", MANIFEST]
-        tar.extractall(folder, filter="data")
+    folder.mkdir()
+    subprocess.run(["tar", "-xf", path, "-C", folder], check=True)
     assert problems(folder) == []
 
 

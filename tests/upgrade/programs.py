@@ -1,8 +1,6 @@
 """Earlier releases, unpacked from this repository's history. A clone without that history fails these tests."""
 
-import io
 import subprocess
-import tarfile
 from pathlib import Path
 
 ROOT = Path(__file__).parents[2]
@@ -18,6 +16,7 @@ def program_of(commit: str, folder: Path) -> dict[str, str]:
     command = ["git", "-C", str(ROOT), "archive", "--format=tar", commit, "kvstore", "raft"]
     ended = subprocess.run(command, capture_output=True, timeout=60, check=False)
     assert ended.returncode == 0, f"upgrade tests need the full history (git fetch --unshallow): {ended.stderr!r}"
-    with tarfile.open(fileobj=io.BytesIO(ended.stdout)) as archive:
-        archive.extractall(folder / "program", filter="data")
-    return {"PYTHONPATH": str(folder / "program"), "PYTHONSAFEPATH": "1"}  # or the working directory comes first
+    program = folder / "program"
+    program.mkdir(parents=True, exist_ok=True)
+    subprocess.run(["tar", "-xf", "-", "-C", program], input=ended.stdout, timeout=60, check=True)
+    return {"PYTHONPATH": str(program), "PYTHONSAFEPATH": "1"}  # or the working directory comes first
