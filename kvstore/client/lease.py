@@ -5,12 +5,12 @@ Invariant: only the process that opened a lease renews or revokes it.
 
 from __future__ import annotations
 
-import asyncio
 from collections.abc import Callable
 from contextlib import suppress
 from typing import Self
 
 from kvstore.base.errors import KVError, Timeout, Unavailable
+from kvstore.base.timeouts import caller_timeout
 from kvstore.client import lease_calls
 from kvstore.client.blocking.loop_thread import LoopThread
 from kvstore.client.features.renewer import Holding, Renewer
@@ -83,7 +83,7 @@ class Lease:
         if not self.lost:
             self._submitter.runtime.checked()
             with suppress(TimeoutError):
-                async with asyncio.timeout(timeout):
+                async with caller_timeout(timeout):
                     await self._held().ended.wait()
         return self.lost
 

@@ -14,6 +14,7 @@ import logging
 import math
 from collections import deque
 
+from kvstore.base.timeouts import caller_timeout
 from kvstore.client import Client, Compacted, DiskFull, InvalidResumeToken, Overloaded, Timeout, TLSError, Unavailable
 from kvstore.recipes.partition import Entry, Message, Partition
 from kvstore.recipes.tasks import first, spawn
@@ -103,11 +104,11 @@ class Consumer:
         return None
 
     async def _wait(self, kv: Client, deadline: float) -> Choice | None:
-        if asyncio.get_running_loop().time() >= deadline:
+        if (left := deadline - asyncio.get_running_loop().time()) <= 0:
             return None
         self._waiters += 1
         try:
-            async with asyncio.timeout_at(None if deadline == math.inf else deadline), self._turn:
+            async with caller_timeout(None if left == math.inf else left), self._turn:
                 while True:
                     for partition in self._rotation:
                         if partition not in self._watchers:

@@ -6,6 +6,7 @@ import asyncio
 from collections.abc import Callable, Iterable
 from typing import Generic, Self
 
+from kvstore.base.timeouts import caller_timeout
 from kvstore.client import Client, Event
 from kvstore.recipes.arguments import checked_timeout
 from kvstore.recipes.bridge import C, Resource, T, bridged
@@ -39,7 +40,7 @@ class View(Resource[C], Generic[C, T]):
     @bridged
     async def wait_for(self, kv: Client, condition: Callable[[T], object], timeout: float | None = None) -> T:
         """Return the value once it satisfies `condition`, which must not block. Raises TimeoutError."""
-        async with asyncio.timeout(checked_timeout(timeout)):
+        async with caller_timeout(checked_timeout(timeout)):
             while not condition(self.current):
                 await self._changed.wait()
         return self._value

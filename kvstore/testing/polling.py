@@ -10,6 +10,8 @@ import time
 from collections.abc import Callable
 from typing import TypeVar
 
+from kvstore.base.timeouts import caller_timeout
+
 T = TypeVar("T")
 
 LOCAL_POLL_SECONDS = 0.005
@@ -24,9 +26,8 @@ async def until(
     Raises TimeoutError, which names `what` or else quotes the condition.
     """
     began = time.monotonic()
-    timeout = asyncio.timeout(seconds)
     try:
-        async with timeout:
+        async with caller_timeout(seconds) as timeout:
             while True:
                 result, pause = true(), LOCAL_POLL_SECONDS
                 if inspect.isawaitable(result):

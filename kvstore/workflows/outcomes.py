@@ -12,6 +12,7 @@ from contextlib import suppress
 from functools import partial
 from typing import TypeVar
 
+from kvstore.base.timeouts import caller_timeout
 from kvstore.client import Client, Compacted, InvalidResumeToken
 from kvstore.recipes.tasks import first
 from kvstore.runs import store
@@ -65,7 +66,7 @@ async def _within(
             return found
     else:
         with suppress(TimeoutError):
-            async with asyncio.timeout(timeout):
+            async with caller_timeout(timeout):
                 while True:
                     with suppress(Compacted, InvalidResumeToken):
                         return await follow()

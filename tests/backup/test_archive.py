@@ -10,7 +10,6 @@ import io
 import random
 import subprocess
 import sys
-import subprocess
 import tarfile
 from pathlib import Path
 

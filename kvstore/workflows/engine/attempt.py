@@ -94,6 +94,7 @@ class Attempt:
         self._thread = concurrent.futures.Future[None]()  # running while a thread is inside the step
         self._committing = concurrent.futures.Future[None]()  # either that thread starts it, or the loop cancels it
         self._leaving_hook = False  # on the event loop
+        self._expiry: TimeoutError | None = None  # a timeout that has left the step as a cancellation
         self._awaited: asyncio.Future[Entry] | None = call.future  # None once the attempt has ended
 
     async def run(self) -> Entry | None:
@@ -117,8 +118,8 @@ class Attempt:
         """The outcome if the step's own code has cancelled the attempt's task, as a home-made timeout does."""
         return self._failed(self._cancellation(cause))
 
-    def _cancellation(self, cause: asyncio.CancelledError) -> RuntimeError:
-        error = RuntimeError(f"step {self._step.name!r} cancelled its own task")
+    def _cancellation(self, cause: asyncio.CancelledError) -> Exception:
+        error = self._expiry or RuntimeError(f"step {self._step.name!r} cancelled its own task")
         error.__cause__ = cause
         return error
 
@@ -257,6 +258,8 @@ class Attempt:
             if is_closing(error, task) or is_ctrl_c(error):
                 raise
             if task and task.cancelling():
+                # A failed TaskGroup can leave the task's count raised, and asyncio.timeout then raises no TimeoutError.
+                self._expiry = self._timed_out(limit or 0) if timeout and timeout.expired() else None
                 raise (error if isinstance(error, asyncio.CancelledError) else asyncio.CancelledError()) from None
             raise (
                 _Withdrawn() if progress.saw_cancellation else RuntimeError(f"step {step.name!r} raised {error!r}")
