@@ -79,7 +79,7 @@ def test_a_secured_cluster(tmp_path, monkeypatch, caplog):
 @pytest.mark.parametrize("release", [RELEASE_0_2, RELEASE_0_3])
 async def test_older_nodes(tmp_path, release):
     cluster = ProcessCluster(tmp_path, nodes=3)
-    cluster["n1"].surroundings = cluster["n2"].surroundings = program_of(release, tmp_path / "old")
+    cluster["n1"].surroundings = cluster["n2"].surroundings = program_of(release)
 
     def check():
         old, _, new = cluster.endpoints

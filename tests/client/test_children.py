@@ -145,7 +145,7 @@ async def test_a_transaction_may_stop_at_a_key_of_the_greatest_length():
 async def test_a_shard_that_an_earlier_release_leads_is_listed(tmp_path):
     (tmp_path / "nodes").mkdir()
     cluster = ProcessCluster(tmp_path / "nodes", nodes=2)
-    cluster["n1"].surroundings = program_of(RELEASE_0_4, tmp_path / "release")
+    cluster["n1"].surroundings = program_of(RELEASE_0_4)
     async with cluster, cluster.client() as kv:
         await cluster.keep_leaders()
         await cluster.transfer("n1", 2, "n1")

@@ -78,14 +78,14 @@ def classify(one, write, principals):
     }
 
 
-def test_every_kind_is_classified_as_before(tmp_path):
+def test_every_kind_is_classified_as_before():
     generated = list(generate(seed=1, count=int(os.environ.get("KVSTORE_GENERATED", 60))))
     generated = [row for row in generated if traits.missing_feature(row[:1], ClusterVersion("0.3.0")) is None]
     frames = [(encode([one]), write) for one, write, _ in generated]
     ran = subprocess.run(
         [sys.executable, "-c", RELEASED],
         input=encode([GRANTS, frames]),
-        env=os.environ | program_of(RELEASE_0_3, tmp_path),
+        env=os.environ | program_of(RELEASE_0_3),
         capture_output=True,
         check=False,
     )

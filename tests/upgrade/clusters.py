@@ -65,7 +65,7 @@ NEWER = f"{__version__} or later"
 
 
 def released_cluster(folder, nodes, release=RELEASE_0_3):
-    cluster, old = ProcessCluster(folder, nodes), program_of(release, folder)
+    cluster, old = ProcessCluster(folder, nodes), program_of(release)
     for node in cluster.nodes.values():
         node.surroundings = old
     return cluster, old

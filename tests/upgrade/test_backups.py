@@ -11,7 +11,7 @@ from tests.upgrade.programs import RELEASE_0_2, program_of
 
 @pytest.mark.slow
 async def test_backups_are_compatible_with_0_2(tmp_path, monkeypatch):
-    program = program_of(RELEASE_0_2, tmp_path)
+    program = program_of(RELEASE_0_2)
     old, new = str(tmp_path / "old.tar"), str(tmp_path / "new")
     cluster = ProcessCluster(tmp_path, 2)
     for node in cluster.nodes.values():

@@ -15,8 +15,8 @@ from tests.upgrade.programs import RELEASE_0_2, RELEASE_0_3, RELEASE_0_4, progra
 pytestmark = pytest.mark.slow
 
 
-def test_python_names_and_flags(tmp_path):
-    releases = [program_of(release, tmp_path / release) for release in (RELEASE_0_2, RELEASE_0_3, RELEASE_0_4)]
+def test_python_names_and_flags():
+    releases = [program_of(release) for release in (RELEASE_0_2, RELEASE_0_3, RELEASE_0_4)]
     of_0_2, of_0_3, of_0_4, new = (
         set(subprocess.check_output([sys.executable, public_names.__file__], env=os.environ | program).splitlines())
         for program in (*releases, {})
@@ -51,6 +51,6 @@ async def http_names(folder, program):
 async def test_routes_fields_and_metrics(tmp_path):
     new = await http_names(tmp_path / "new", {})
     for release in (RELEASE_0_2, RELEASE_0_3, RELEASE_0_4):
-        old = await http_names(tmp_path / f"{release}-nodes", program_of(release, tmp_path / release))
+        old = await http_names(tmp_path / f"{release}-nodes", program_of(release))
         assert "/v1/status.cluster_id" in old
         assert old - new == set()

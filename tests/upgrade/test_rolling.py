@@ -49,7 +49,7 @@ async def restore(cluster: ProcessCluster, through: str, timeout_ms=2_000) -> tu
 
 @pytest.mark.slow
 async def test_a_cluster_is_upgraded_node_by_node_under_load(tmp_path: Path) -> None:
-    old = program_of(RELEASE_0_1, tmp_path)
+    old = program_of(RELEASE_0_1)
     cluster = ProcessCluster(tmp_path)
     for node in cluster.nodes.values():
         node.surroundings = old
@@ -96,7 +96,7 @@ async def test_a_cluster_is_upgraded_node_by_node_under_load(tmp_path: Path) -> 
 @pytest.mark.parametrize("kill", [False, True], ids=["stopped", "killed"])
 async def test_release_0_2_is_upgraded_node_by_node_under_load(tmp_path: Path, kill: bool) -> None:
     """Everything that 0.2 offers keeps working while the cluster runs both versions."""
-    old = program_of(RELEASE_0_2, tmp_path)
+    old = program_of(RELEASE_0_2)
     cluster = ProcessCluster(tmp_path)
     for node in cluster.nodes.values():
         node.surroundings = old
@@ -125,7 +125,7 @@ async def test_release_0_2_is_upgraded_node_by_node_under_load(tmp_path: Path, k
 @pytest.mark.parametrize("commit", [RELEASE_0_1, FORMAT_2, RELEASE_0_2], ids=["format 1", "format 2", "format 3"])
 async def test_every_directory_format_opens_whole(tmp_path: Path, commit: str) -> None:
     """A single node has no peer to repair it, so every key must come from the old files."""
-    old = program_of(commit, tmp_path)
+    old = program_of(commit)
     expected = {b"key-%d" % number: b"v" * number for number in range(300)}
     for kill in (False, True):
         (folder := tmp_path / f"kill-{kill}").mkdir()

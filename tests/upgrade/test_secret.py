@@ -15,7 +15,7 @@ from tests.upgrade.programs import RELEASE_0_2, program_of
 async def test_encryption_starts_and_the_comment_expires_after_the_last_node(tmp_path: Path) -> None:
     (file := tmp_path / "secret").write_bytes(COMMENT + b"\n" + SECRET)
     new = {"KVSTORE_CLUSTER_SECRET_FILE": str(file)}
-    old = program_of(RELEASE_0_2, tmp_path) | new
+    old = program_of(RELEASE_0_2) | new
     cluster = ProcessCluster(tmp_path)
     for node in cluster.nodes.values():
         node.surroundings = old

@@ -21,8 +21,8 @@ NEW = {"ordinary": ORDINARY, "typed_exception": FRAUD, "group": True, "offset": 
 
 
 @asynccontextmanager
-async def released_library(folder, endpoints, commit=RELEASE_0_3, version="0.3.0", program=workflow_program):
-    environment = program_of(commit, folder)
+async def released_library(endpoints, commit=RELEASE_0_3, version="0.3.0", program=workflow_program):
+    environment = program_of(commit)
     environment["PYTHONPATH"] += f"{os.pathsep}{ROOT}"
     modules = f"asyncio, {workflow_program.__name__} as base, {program.__name__} as program"
     code = f"import {modules}; asyncio.run(base.serve({endpoints!r}, program.WORKFLOWS))"
@@ -44,11 +44,11 @@ async def released_library(folder, endpoints, commit=RELEASE_0_3, version="0.3.0
         await process.communicate()
 
 
-async def test_runs_keep_their_results_or_pause(tmp_path):
+async def test_runs_keep_their_results_or_pause():
     async with (
         LocalCluster(1) as cluster,
         cluster.client() as kv,
-        released_library(tmp_path, cluster.endpoints) as old,
+        released_library(cluster.endpoints) as old,
     ):
 
         async def new(command, *batches):
@@ -76,11 +76,11 @@ async def test_runs_keep_their_results_or_pause(tmp_path):
         assert await new("work", "nno") == {"nno": OLD | {name: NEW[name] for name in guarded}}
 
 
-async def test_runs_of_0_4_keep_their_values_and_it_continues_newer_ones(tmp_path):
+async def test_runs_of_0_4_keep_their_values_and_it_continues_newer_ones():
     async with (
         LocalCluster(1) as cluster,
         cluster.client() as kv,
-        released_library(tmp_path, cluster.endpoints, RELEASE_0_4, "0.4.0", validated_program) as old,
+        released_library(cluster.endpoints, RELEASE_0_4, "0.4.0", validated_program) as old,
     ):
 
         async def new(command, *batches):
