@@ -46,7 +46,6 @@ def before_pages(monkeypatch, *actions):
     monkeypatch.setattr(etcd_source.EtcdSource, "page", intercepted)
 
 
-@pytest.mark.medium
 def test_an_interrupted_copy_of_a_changing_etcd(cluster, ctl, real_etcd, source, monkeypatch):
     for lease in (-3, 4, 5):
         source.call("LeaseGrant", ID=lease, TTL=600 + lease)

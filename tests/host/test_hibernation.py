@@ -507,7 +507,6 @@ async def test_lease_reads_end_with_the_lease_however_long_it_sleeps() -> None:
 # -- bounds
 
 
-@pytest.mark.medium
 def test_campaigns_are_bounded_and_every_group_has_a_leader_soon(monkeypatch: pytest.MonkeyPatch) -> None:
     """102 groups lose their leader at once, and a node may start only 4 campaigns every 10 ms."""
     monkeypatch.setattr(campaigns, "CAMPAIGNS_PER_STEP", 4)
@@ -543,7 +542,6 @@ def test_campaigns_are_bounded_and_every_group_has_a_leader_soon(monkeypatch: py
     body()
 
 
-@pytest.mark.medium
 @simulated
 async def test_no_group_campaigns_without_a_reachable_quorum() -> None:
     """Once a quorum is reachable again, all groups campaign in turn."""
@@ -617,7 +615,6 @@ def test_promises_to_a_silent_leader_run_out_while_campaigns_wait_for_their_turn
     body()
 
 
-@pytest.mark.medium
 @simulated
 async def test_a_cluster_of_many_groups_starts_and_sleeps() -> None:
     async with World(more=150) as world:

@@ -255,7 +255,6 @@ async def test_a_mass_expiry_waits_for_room_in_the_memory_tables(monkeypatch: py
         assert not leader.replica.countdown.queue
 
 
-@pytest.mark.medium
 @simulated
 async def test_large_values_expire_a_step_per_tick_and_are_flushed_early() -> None:
     async with World(flush_interval_ms=1_000) as world:

@@ -83,7 +83,6 @@ def test_whatever_lmdb_writes_passes(tmp_path, monkeypatch, engine, seed):
     assert check_file(tmp_path / "copy", shared=False) == []
 
 
-@pytest.mark.medium
 @pytest.mark.parametrize("kind", [Kind.LEAF, Kind.BRANCH, Kind.OVERFLOW, Kind.FREE_LIST, Kind.META])
 @pytest.mark.parametrize("harm", list(Harm))
 def test_a_repaired_file_is_sound_and_gives_no_wrong_answer(tmp_path, kind, harm):
@@ -168,7 +167,6 @@ def test_a_copy_that_cannot_be_written_leaves_the_file_as_it_is(tmp_path, monkey
     assert sorted(one.name for one in (tmp_path / "state").iterdir()) == [DATA_FILE, "lock.mdb"]
 
 
-@pytest.mark.medium
 def test_the_page_reader_survives_any_bytes(tmp_path):
     rng = random.Random(1)
     with open_environment(tmp_path / "state", map_bytes=MAP_BYTES) as env:

@@ -292,7 +292,6 @@ def test_steps_and_handlers_outlive_a_dropped_connection_of_django(cluster, tmp_
     subprocess.run([sys.executable, "-c", program, cluster.endpoints[0], tmp_path / "app.db"], check=True)
 
 
-@pytest.mark.medium
 def test_a_broken_or_open_transaction_of_django_fails_its_own_step_and_no_other(cluster, tmp_path):
     subprocess.run([sys.executable, "-c", DJANGO_ATOMIC, cluster.endpoints[0], tmp_path / "app.db"], check=True)
 
@@ -482,7 +481,6 @@ async def test_a_rollback_outlasts_a_second_cancellation_and_a_shutdown(cluster,
     assert events == ["rolled back", "rolled back", "closed"]
 
 
-@pytest.mark.medium
 def test_an_async_hook_around_a_plain_step_is_reported_once_beside_an_orm(monkeypatch, caplog):
     async def main(cluster, kv, runs):
         async with Worker(kv, [flow], around_step=async_hook):

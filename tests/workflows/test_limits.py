@@ -351,7 +351,6 @@ def test_a_limit_key_gets_the_arguments_that_it_names_or_the_first(key, expected
     assert gated([], concurrency=1, limit_key=key).flow.gate(["a"], {}) == digest(expected)
 
 
-@pytest.mark.medium
 def test_a_long_history_of_starts_stays_small_and_never_undercounts():
     gate, limits, state = gates.Gate("w", "0" * 32), {1: Limit(0, 10_000, 1_000_000)}, None
     for now in range(0, 5_000, 10):

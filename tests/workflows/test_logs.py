@@ -169,7 +169,6 @@ async def test_code_that_a_retry_reaches_for_the_first_time_is_logged(driver, ca
     assert failures(caplog) == [("ERROR", stopped.status, None, None, "KeyError")]
 
 
-@pytest.mark.medium
 def test_the_logger_is_not_silent_in_a_new_generation(caplog):
     @workflow
     async def count(number: int):

@@ -254,7 +254,6 @@ class Seating:
     guests: dict[Seat, str]
 
 
-@pytest.mark.medium
 @driven
 async def test_a_signal_may_have_instances_as_keys(driver):
     @workflow

@@ -261,7 +261,6 @@ async def test_a_run_never_executes_a_method_of_an_unrelated_class(cluster, kv, 
             assert await runs.result(run_id) == "Billing"
 
 
-@pytest.mark.medium
 @simulated
 async def test_a_base_class_a_name_or_a_stated_name_starts_a_method(cluster, kv, runs):
     class Renamed:

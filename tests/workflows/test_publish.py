@@ -203,7 +203,6 @@ async def test_callers_wait_for_the_first_value(cluster, kv, runs):
         await runs.published("a", "")
 
 
-@pytest.mark.medium
 @simulated
 async def test_a_pause_or_a_deletion_ends_the_wait(cluster, kv, runs):
     @workflow(on_error="pause")
