@@ -24,7 +24,7 @@ from kvstore.runs.limits import JOURNAL_ENTRIES_MAX, POSITION_BYTES_MAX
 from kvstore.runs.records import Entry, Failure, Run, Status
 from kvstore.runs.rules import GUARD, INPUT, rules_of
 from kvstore.workflows.context import CURRENT, RunContext, digest
-from kvstore.workflows.engine import wait_for
+from kvstore.workflows.engine import cancellations, wait_for
 from kvstore.workflows.engine.scheduler import Scheduler, SignalTask, Unloaded
 from kvstore.workflows.errors import NonDeterminism, PayloadError, is_deliberate
 from kvstore.workflows.values import payload
@@ -265,6 +265,7 @@ class Replay(Scheduler):
     def call_later(self, delay: float, callback: Any, *args: Any, context: Context | None = None) -> _Timer:  # type: ignore[override]
         """Makes asyncio's own sleeps and timeouts durable."""
         context = copy_context() if context is None else context
+        callback = cancellations.timer_callback(callback)
         timer = _Timer(self.time() + delay, callback, args, self, context)
         timer.future = self.call("sleep", "", max(0.0, delay))
         timer.future.add_done_callback(lambda _: timer.cancelled() or callback(*args), context=context)

@@ -16,6 +16,7 @@ from contextvars import Context, copy_context
 from typing import Any, NoReturn
 
 from kvstore.runs.records import Entry
+from kvstore.workflows.engine.cancellations import CountingTask, timer_callback
 from kvstore.workflows.errors import WorkflowError
 
 CALLBACKS_MAX = 1_000_000  # between two journal entries
@@ -30,7 +31,7 @@ class Unloaded(BaseException):
     """Unwinds the coroutines of a run that leaves this worker's memory."""
 
 
-class _Task(asyncio.Task[Any]):
+class _Task(CountingTask):
     """Hashes by creation order, so that the sets that `asyncio.wait` returns iterate in the same order on replay."""
 
     def __init__(self, work: Any, number: int, **options: Any) -> None:
@@ -134,6 +135,7 @@ class Scheduler(asyncio.AbstractEventLoop):
 
     def call_soon(self, callback: Any, *args: Any, context: Context | None = None) -> asyncio.Handle:  # type: ignore[override]
         context = copy_context() if context is None else context
+        callback = callback if args else timer_callback(callback)  # a timeout that is due at once sets no timer
         handle = asyncio.Handle(callback, args, self, context)
         self._queue.append((handle, context, callback, args))
         return handle
