@@ -102,4 +102,7 @@ def from_problem(status: int, problem: dict[str, Any], *, reading: bool) -> Comm
         definite=definite if isinstance(definite, bool) else None,
         retry_after_ms=wait_ms if isinstance(wait_ms, int) and wait_ms >= 0 else None,
     )
-    return from_error(error, reading=reading)
+    failed = from_error(error, reading=reading)
+    if error.code is Code.CONFLICT and not error.reason and problem.get("current") is None:
+        failed.hint = ""  # the code's hint is about a key's current value, which an administrative conflict lacks
+    return failed

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import re
 import socket
 import threading
@@ -11,6 +12,9 @@ from typing import Any
 
 import pytest
 
+from kvstore.api.http.problems import problem_of
+from kvstore.base.errors import Conflict
+from kvstore.cli.failure import from_problem
 from kvstore.testing import LocalCluster, ThreadedCluster
 from tests.cli.clusters import recording_server
 from tests.cli.conftest import Kvctl, endpoints_of, on_loop, three_nodes, wait_members
@@ -284,3 +288,9 @@ def test_a_shard_of_any_keyspace_is_merged_by_its_id():
         right = ctl.json("shards", "split", "--at", "m", "--keyspace", "other")["child"]
         ctl("get", "z", "--keyspace", "other")
         assert ctl("shards", "merge", str(left)).stdout == f"merged shard {right} into shard {left}\n"
+
+
+def test_an_administrative_conflict_has_no_hint_about_a_key():
+    problem = json.loads(problem_of(Conflict("shard 2 is already being merged")).body)
+    failed = from_problem(412, problem, reading=False)
+    assert (failed.line(), failed.exit_code) == ("kvctl: CONFLICT: shard 2 is already being merged", 4)

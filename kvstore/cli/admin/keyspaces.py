@@ -226,7 +226,7 @@ async def create(
                 "PUT", f"/v1/keyspaces/{quote(name, safe='')}", body, kind=documents.KeyspaceDone
             )
         except CommandFailed as failed:
-            if failed.code == "CONFLICT":  # the default hint is about compare-and-set
+            if failed.code == "CONFLICT":
                 failed.hint = "kvctl keyspaces shows its settings"
             raise
     if target.json:
