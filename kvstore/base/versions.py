@@ -51,6 +51,7 @@ class Feature(StrEnum):
     TIME_CORRECTION = "checking or correcting the store's time"
     WATCHED_DELETES = "keeping a large etcd delete for its watches across a compaction"
     FORCED_REMOVAL = "requiring force to remove a stopped node that a shard needs"
+    DELETE_PAGES = "recognizing a retried REST range delete after a split or merge"
 
 
 SINCE: Mapping[Feature, str] = {
@@ -78,6 +79,7 @@ SINCE: Mapping[Feature, str] = {
     Feature.TIME_CORRECTION: "0.5.0",
     Feature.WATCHED_DELETES: "0.5.0",
     Feature.FORCED_REMOVAL: "0.5.0",
+    Feature.DELETE_PAGES: "0.5.0",
 }
 assert set(SINCE) == set(Feature)
 

@@ -84,6 +84,14 @@ class DeleteRange(msgspec.Struct, array_like=True, tag=6, gc=False):
     limit: int = DELETE_RANGE_KEYS_MAX
 
 
+class DeletePage(DeleteRange, tag=73, gc=False):
+    """A DeleteRange for a session of one request, whose retries cannot know the range that the first attempt had.
+
+    Its cursor is always where it stopped, with b"" for the keyspace's end. If the session's only result has a cursor,
+    whatever its sequence number, that is returned and nothing is deleted.
+    """
+
+
 class Scan(msgspec.Struct, array_like=True, tag=7, gc=False):
     """A page of [start, end) inside one shard, in key order or in reverse; end b"" = to the end of the shard."""
 

@@ -12,6 +12,7 @@ from kvstore.operations.keys import (
     Count,
     Counted,
     Delete,
+    DeletePage,
     DeleteRange,
     Failure,
     Found,
@@ -65,6 +66,7 @@ Mutation = (
     | Cas
     | Batch
     | DeleteRange
+    | DeletePage
     | Restore
     | TimedPut
     | TimedCas

@@ -234,6 +234,17 @@ _SCAN = replace(
     cost=lambda one, keys_in: 1 + keys_in(one.start, one.end, one.limit) // SCANNED_PER_COST,
 )
 _PAST = replace(_SCAN, check=lambda one, limits: past.check_past_read(one), since=Feature.FAIRNESS, locks=_nothing)
+_RANGE_DELETE = replace(
+    _RANGE,
+    results=(keys.RangeDeleted,),
+    access="write",
+    needs=lambda one: [("write", one.start, one.end)],
+    check=check_mutation,
+    since=None,
+    one_shard=True,
+    locks=lambda one: _range_locks(one, exclusive=True),
+    cost=lambda one, keys_in: max(1, keys_in(one.start, one.end, one.limit)),
+)
 _RESTORE = Traits(
     results=(keys.Restored,),
     access="admin",
@@ -282,17 +293,8 @@ TRAITS: dict[type, Traits] = {
     keys.ScanKeys: _SCAN,
     keys.ScanTtls: replace(_SCAN, results=(keys.TimedPage,)),
     keys.Count: replace(_SCAN, results=(keys.Counted,)),
-    keys.DeleteRange: replace(
-        _RANGE,
-        results=(keys.RangeDeleted,),
-        access="write",
-        needs=lambda one: [("write", one.start, one.end)],
-        check=check_mutation,
-        since=None,
-        one_shard=True,
-        locks=lambda one: _range_locks(one, exclusive=True),
-        cost=lambda one, keys_in: max(1, keys_in(one.start, one.end, one.limit)),
-    ),
+    keys.DeleteRange: _RANGE_DELETE,
+    keys.DeletePage: replace(_RANGE_DELETE, since=Feature.DELETE_PAGES),
     keys.Restore: replace(_RESTORE, since=Feature.RESTORE),
     keys.TimedRestore: _RESTORE,
     Import: _RESTORE,

@@ -11,13 +11,14 @@ Invariant: the leader chooses the command, so apply never depends on a node's co
 from __future__ import annotations
 
 from collections.abc import Sequence
+from typing import get_args
 
 from kvstore.base.config import Phase
 from kvstore.base.errors import Code
 from kvstore.base.limits import FRAME_COST_MAX, KEY_BYTES_MAX, LONG_KEY_BYTES_MAX
 from kvstore.base.rate_limit import TokenBucket
 from kvstore.base.shards import ShardDescriptor, clamped
-from kvstore.base.versions import Feature
+from kvstore.base.versions import SINCE, Feature, order
 from kvstore.operations import Get, Mutation, Put, ReadOperation, traits
 from kvstore.replica.admission import WINDOW_FIRST
 from kvstore.replica.environment import Environment
@@ -32,6 +33,10 @@ PROBE_KEYS_MIN = 8  # charged for each range, since finding its start takes time
 SHORT_PROBE_KEYS = 128
 LONG_PROBE_MS = 50  # more than ten times what one takes
 LONG_PROBES_AT_ONCE = 8
+_WRITES_AFTER_0_3 = traits.PUBLIC.intersection(
+    get_args(Mutation), traits.kinds_with(lambda row: row.since and order(SINCE[row.since]) > order("0.3.0"))
+)
+"""A client can address these straight to a shard, so only the leader can keep them from an older replica's log."""
 
 
 def check_features(
@@ -54,9 +59,10 @@ def check_features(
             return refusal(frame_id, Code.TOO_LARGE, message)
     version = environment.cluster_version
     if version.allows(Feature.HISTORY) or state.settings is not None:
-        return None
-    proposed = [one for one in unusual if isinstance(one, Mutation)]  # a read reaches no other member
-    feature = Feature.HISTORY if longest > KEY_BYTES_MAX else traits.missing_feature(proposed, version)
+        feature = traits.missing_feature([one for one in unusual if type(one) in _WRITES_AFTER_0_3], version)
+    else:
+        proposed = [one for one in unusual if isinstance(one, Mutation)]  # a read reaches no other member
+        feature = Feature.HISTORY if longest > KEY_BYTES_MAX else traits.missing_feature(proposed, version)
     return None if feature is None else refusal(frame_id, Code.UNAVAILABLE, version.refusal(feature))
 
 

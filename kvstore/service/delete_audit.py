@@ -15,7 +15,7 @@ from urllib.parse import quote
 
 from kvstore.base.clock import Clock
 from kvstore.base.rate_limit import Throttle
-from kvstore.operations import DeleteRange, Failure, RangeDeleted, Txn, TxnDone
+from kvstore.operations import DeletePage, DeleteRange, Failure, RangeDeleted, Txn, TxnDone
 from kvstore.operations.etcd import Changed, CompactTo, NestedDone, NestedTxn, Range, Remove, Update, steps_of
 from kvstore.service.audit import AuditLog
 from kvstore.service.authenticator import Caller
@@ -23,7 +23,7 @@ from kvstore.service.authenticator import Caller
 LINES_PER_SECOND = 2  # per principal and keyspace, besides the merged ones
 LINES_BURST = 100
 MERGE_SECONDS = 1.0
-_KINDS = frozenset({DeleteRange, Txn, NestedTxn, CompactTo})
+_KINDS = frozenset({DeleteRange, DeletePage, Txn, NestedTxn, CompactTo})
 _NO_DELETES = frozenset({Range, Update})
 
 

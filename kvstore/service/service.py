@@ -148,7 +148,7 @@ class Service:
     def _bind_leases(
         self, keyspace: int, operations: Sequence[Mutation | ReadOperation], owned: list[Owned], frame: Mutate | Read
     ) -> None:
-        scoped = self._router.environment.cluster_version.allows(Feature.LEASE_SCOPE)
+        scoped = self.supports(Feature.LEASE_SCOPE)
         if (authorizer := self._gate.authorizer) is not None:
             authorizer.bind_leases(self._caller, keyspace, owned, write=type(frame) is Mutate, scoped=scoped)
         elif scoped:
@@ -459,6 +459,9 @@ class Service:
     @property
     def time_corrections(self) -> Corrections:
         return self._router.time_corrections
+
+    def supports(self, feature: Feature) -> bool:
+        return self._router.environment.cluster_version.allows(feature)
 
 
 def _write_frame(

@@ -28,6 +28,7 @@ from kvstore.operations import (
     Compare,
     Condition,
     Delete,
+    DeletePage,
     DeleteRange,
     Failure,
     Found,
@@ -556,7 +557,9 @@ class Executor:
                 start = self.prefix + cursor
         if deleted:
             self.revision += 1
-        return RangeDeleted(deleted, self.revision if deleted else 0, cursor if more else None)
+        if not more or cursor is None:
+            cursor = (operation.end or self.user_bounds[1]) if type(operation) is DeletePage else None
+        return RangeDeleted(deleted, self.revision if deleted else 0, cursor)
 
     def _restore(self, operation: Restore) -> Restored:
         written = len(self._undo)

@@ -13,9 +13,11 @@ import msgspec
 
 from kvstore.base.errors import Code
 from kvstore.operations import (
+    DeletePage,
     Failure,
     Mutation,
     Put,
+    RangeDeleted,
     Result,
 )
 from kvstore.operations.etcd import NestedTxn
@@ -108,6 +110,8 @@ class ExactlyOnce:
                     added.append(seq)
                 else:
                     result = STALE_ROUTE
+            elif type(operation) is DeletePage and (page := _deleted_page(session)) is not None:
+                result = page
             else:
                 result = dispatch(executor, sessions, self._recorder, operation)
                 if type(result) is Failure:
@@ -167,3 +171,9 @@ class ExactlyOnce:
     def knows_any(self, write: Write, seqs: Sequence[int]) -> bool:
         """Whether any of these operations has a stored result."""
         return any(not one.answers.keys().isdisjoint(seqs) for one in self._sessions_of(write))
+
+
+def _deleted_page(session: Session) -> RangeDeleted | None:
+    """The session's only result, if it says where its delete stopped. That holds whatever the shard's range is now."""
+    result = next(iter(session.answers.values())).result if len(session.answers) == 1 else None
+    return result if type(result) is RangeDeleted and result.cursor is not None else None

@@ -3,12 +3,15 @@
 from __future__ import annotations
 
 import json
+import random
 from typing import Any
 
 import msgspec
 import pytest
 
-from kvstore.operations import DeleteRange, Scan
+from kvstore import __version__
+from kvstore.base.versions import ClusterVersion
+from kvstore.operations import DeletePage, Scan
 from tests.api.conftest import Serve, Served
 
 
@@ -88,18 +91,20 @@ async def test_delete_range_continues_with_its_cursor(api: Served) -> None:
     _, body = await api.call("DELETE", "/v1/kv/default?start=a&end=a")
     assert json.loads(body) == {"deleted": 0, "revision": 0, "cursor": None}
     _, body = await api.call("DELETE", "/v1/kv/default?all=true", headers={"Idempotency-Key": "x"})
-    assert api.router.calls[-1]["operations"] == [DeleteRange(1, b"", b"", 1_000)]
+    assert api.router.calls[-1]["operations"] == [DeletePage(1, b"", b"", 1_000)]
     assert not api.router.state.data
 
 
-async def test_delete_range_over_a_split_says_that_it_is_not_done(api: Served) -> None:
+@pytest.mark.parametrize(("version", "more_pages"), [("0.4.0", 2), (__version__, 1)])
+async def test_delete_range_over_a_split_says_that_it_is_not_done(api: Served, version, more_pages) -> None:
+    api.router.environment.cluster_version = ClusterVersion(version)
     await fill(api, "a", "b", "c")
     split_once(api, b"b")
     _, body = await api.call("DELETE", "/v1/kv/default?all=true")
     document = json.loads(body)
     assert (document["deleted"], document["cursor"] is not None) == (1, True)
     query = f"/v1/kv/default?all=true&cursor={document['cursor']}"
-    for _ in range(2):
+    for _ in range(more_pages):
         _, body = await api.call("DELETE", query)
         document = json.loads(body)
         query = f"/v1/kv/default?all=true&cursor={document['cursor']}"
@@ -107,9 +112,45 @@ async def test_delete_range_over_a_split_says_that_it_is_not_done(api: Served) -
     assert not api.router.state.data
 
 
-async def test_a_delete_range_sent_again_after_a_merge_deletes_the_rest(start: Serve) -> None:
+@pytest.mark.parametrize("seed", range(12))
+async def test_a_retried_page_of_a_delete_takes_effect_once_while_shards_split_and_merge(api: Served, seed) -> None:
+    rng, keys, data = random.Random(seed), "abcdefgh", api.router.state.data
+    bounds, wanted = [("all=true", keys), ("start=b&end=g", "bcdef"), ("start=c", "cdefgh")][seed % 3]
+    path = f"/v1/kv/default?{bounds}&limit={rng.choice([2, 1_000])}"
+    await fill(api, *keys)
+
+    async def delete(cursor):
+        api.router.state.cut(sorted(key.encode() for key in rng.sample(keys, rng.randrange(4))))
+        await api.call("GET", "/v1/kv/default/a")  # makes the node refresh its routes
+        query = f"&cursor={cursor}" if cursor else ""
+        return json.loads((await api.call("DELETE", path + query, headers={"Idempotency-Key": f"at{cursor}"}))[1])
+
+    cursor, deleted = "", ""
+    while cursor is not None:
+        first = await delete(cursor)
+        gone = "".join(key for key in keys if key.encode() not in data)
+        await fill(api, *gone)
+        assert [await delete(cursor) for _ in range(2)] == [first, first]
+        assert (first["deleted"], len(data)) == (len(gone), len(keys))
+        cursor, deleted = first["cursor"], deleted + gone
+    assert deleted == wanted
+
+
+@pytest.mark.parametrize("versions", [("0.4.0", __version__), (__version__, "0.4.0")])
+@pytest.mark.parametrize("cuts", [(), (b"m",)])
+async def test_a_delete_takes_effect_once_through_nodes_that_know_different_versions(start, versions, cuts) -> None:
+    api, bodies = await start(cuts=cuts), set()
+    for version in versions:
+        api.router.environment.cluster_version = ClusterVersion(version)
+        await fill(api, "a")
+        bodies.add((await api.call("DELETE", "/v1/kv/default?all=true", headers={"Idempotency-Key": "x"}))[1])
+    assert (len(bodies), list(api.router.state.data)) == (1, [b"a"])
+
+
+async def test_before_0_5_a_delete_sent_again_after_a_merge_deletes_the_rest(start: Serve) -> None:
     """The stored result of the first attempt covers only the smaller shard from before the merge."""
     api: Served = await start(cuts=(b"m",))
+    api.router.environment.cluster_version = ClusterVersion("0.4.0")
     await fill(api, "a", "z")
     request = ("DELETE", "/v1/kv/default?all=true")
     for _ in range(2):

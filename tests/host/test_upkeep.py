@@ -15,7 +15,19 @@ from kvstore.base.limits import KIB, MIB
 from kvstore.base.versions import ClusterVersion
 from kvstore.host.upkeep import EXPIRE_KEYS_MAX, WORK_PER_MS
 from kvstore.meta.policy_cache import PolicyCache
-from kvstore.operations import Batch, DeleteRange, GetTtl, Incr, Item, KeyHistory, Put, Restore, SetTtl, TimedPut
+from kvstore.operations import (
+    Batch,
+    DeletePage,
+    DeleteRange,
+    GetTtl,
+    Incr,
+    Item,
+    KeyHistory,
+    Put,
+    Restore,
+    SetTtl,
+    TimedPut,
+)
 from kvstore.replica import timer_queue
 from kvstore.replica.environment import Environment
 from kvstore.state.history import stored_bytes
@@ -56,6 +68,18 @@ async def test_activation_waits_for_the_cluster_version_and_precedes_the_next_wr
         assert [one.record.value for one in state.read(1, [KeyHistory(0, b"k")])[0].changes] == [b"new"]
         await asyncio.sleep(0.5)
         assert leader.host.core.replicas[META_SHARD].state.settings is None
+
+
+@simulated
+async def test_an_activated_shard_refuses_a_write_that_a_member_cannot_decode() -> None:
+    async with World() as world:
+        leader = await world.leader()
+        leader.environment.cluster_version = version = ClusterVersion("0.4.0")
+        learn(leader)
+        await leader.put(b"k", b"v")
+        assert (await leader.mutate(DeletePage(0, b"", b""))).code == Code.UNAVAILABLE
+        version.learn("0.5.0")
+        assert (await leader.mutate(DeletePage(0, b"", b""))).results[0].deleted == 1
 
 
 @simulated

@@ -59,5 +59,19 @@ async def test_fingerprints_survive_a_split_and_a_restart():
         assert await send(cluster, http, "n1", "key", PUT) == response
 
 
+async def test_a_range_delete_is_not_repeated_after_a_split_and_a_restart():
+    async with running(nodes=1) as (cluster, http), cluster.client() as kv:
+        await kv.put("x1", "old")
+        response = await send(cluster, http, "n1", "key", DELETE_RANGE)
+        await kv.put_many({"x2": "new", "x8": "new"})
+        for shard, at in [(2, b"x5"), (2, b"b")]:  # the second gives the range's start to another shard
+            await cluster.nodes["n1"].admin.split(shard, at)
+            assert await send(cluster, http, "n1", "key", DELETE_RANGE) == response
+        await cluster.stop("n1")
+        await cluster.start("n1")
+        assert await send(cluster, http, "n1", "key", DELETE_RANGE) == response
+        assert [item.key async for item in kv.scan(prefix="x")] == [b"x2", b"x8"]
+
+
 def test_the_fingerprint_format_is_stable():
     assert fingerprint_of(Put(1, b"a", b"1")).hex() == "f8b988930c067aa5"

@@ -123,6 +123,7 @@ RANGES = [(b"a0", READERS | {"prefix"}), (b"a0\0", READERS), (b"", READERS)]  # 
 for end, readers in RANGES:
     OPERATIONS += [(kind(0, b"a/", end), readers) for kind in (ops.ScanKeys, ops.Count, ops.ScanTtls)]
     OPERATIONS += [
+        (ops.DeletePage(0, b"a/", end), readers - {"reader"}),
         (etcd.Range(0, b"a/", end), readers),
         (etcd.NestedTxn(0, [etcd.CompareRange(b"a/", "version", ">", 0, end)], []), readers),
         (etcd.NestedTxn(0, [], [etcd.Remove(b"a/", end)]), readers - {"reader"}),

@@ -69,6 +69,8 @@ async def test_rolling_upgrade_with_a_rollback(tmp_path):
             with pytest.raises(AssertionError, match='"reason":"upgrade_pending"'):
                 await cluster.ask("n1", "GET", "/v1/time")
             await led_by(cluster, "n1", 2)
+            await kv.put("a/1", "for a delete that the replicas of 0.4 must be able to decode")
+            assert (await cluster.ask("n1", "DELETE", "/v1/kv/default?prefix=a/"))["deleted"] == 1
             await change(kv, expected, 1)
             await replace_program(cluster, "n2", {}, kill=True)
             await check_protected(cluster, "n1")  # so that 0.4 then writes past an inventory

@@ -38,7 +38,8 @@ from kvstore.base.limits import Limits
 from kvstore.base.long_work import Slices
 from kvstore.base.shards import Route
 from kvstore.base.times import format_ms
-from kvstore.operations import Count, Counted, DeleteRange, Item, Page, RangeDeleted, Scan, ScanKeys
+from kvstore.base.versions import Feature
+from kvstore.operations import Count, Counted, DeletePage, DeleteRange, Item, Page, RangeDeleted, Scan, ScanKeys
 from kvstore.operations.folders import Child, Folder, Level, Listing
 from kvstore.operations.past import RangeHistory, ResolveTime, ScanPast
 from kvstore.operations.past_reads import list_changes, resolve
@@ -247,16 +248,19 @@ class RangeEndpoint:
     ) -> tuple[RangeDeleted, Span | None]:
         """Delete one page, and return the result and the remaining span.
 
-        The sequence number follows the shard version. After a merge, a retry covers a larger span, for which the stored
-        result would wrongly report that nothing remains.
+        Invariant: a retry with the same session gets the first attempt's result and cursor, across splits and merges.
+
+        Members before 0.5 know only DeleteRange, whose result may not say where it stopped. After a merge, it would
+        wrongly report that nothing remains, so the sequence number follows the shard version.
         """
+        kind = DeletePage if service.supports(Feature.DELETE_PAGES) else DeleteRange
         for attempt in itertools.count():
             piece = piece_of(span, self._routes(keyspace), reverse=False)
             seq = max(session.seq, piece.version) if session.id else 0
             try:
                 results = await service.execute(
                     keyspace,
-                    [DeleteRange(seq, piece.span.start, piece.span.end, limit)],
+                    [kind(seq, piece.span.start, piece.span.end, limit)],
                     timeout_ms=_left_ms(deadline),
                     session=session.id,
                     low=session.low,
@@ -268,9 +272,12 @@ class RangeEndpoint:
                 await _replan(attempt, deadline, error)
                 continue
             assert type(result) is RangeDeleted, f"a delete-range was answered by {type(result).__name__}"
+            if result.cursor is not None:
+                rest = Span(start=result.cursor, end=span.end)
+                return result, None if not result.cursor or rest.empty else rest
             if not piece.exact(piece_of(span, self._routes(keyspace), reverse=False)):
                 return result, Span(start=span.start or FIRST_KEY, end=span.end)  # coverage is unknown: start over
-            return result, rest_of(span, piece, result.cursor, reverse=False)
+            return result, rest_of(span, piece, None, reverse=False)
         raise AssertionError("unreachable")
 
     def _routes(self, keyspace: str) -> list[Route]:
