@@ -17,11 +17,13 @@ import pytest
 
 from kvstore import __version__
 from tests.cli.dev_process import dev
-from tests.manual.steps import matches, samples, take, tour
+from tests.manual.steps import ROOT, matches, samples, take, tour
 from tests.package.sources import copy_sources, declared
 
 INSTALL_SECONDS_MAX = 170
 NEED_EXTRAS = ("kvstore.api.etcd.", "kvstore.node.etcd", "kvstore.backup.s3")
+PYTEST = ("pytest", "pytest-asyncio", "pytest-timeout")
+ASYNCIO_TESTS = ("tests/workflows/test_task_groups.py", "tests/workflows/test_timeouts.py")  # it differs by version
 IMPORT_EVERYTHING = """
 import importlib, pkgutil, sys, kvstore
 for module in pkgutil.walk_packages(kvstore.__path__, "kvstore."):
@@ -108,7 +110,7 @@ def install_on_newest_python(wheel: Path, folder: Path) -> Path:
     if not (python := os.environ.get("KVSTORE_NEWEST_PYTHON")):
         pytest.skip("KVSTORE_NEWEST_PYTHON does not name an interpreter")
     subprocess.run([python, "-m", "venv", folder], check=True)
-    subprocess.run([folder / "bin/pip", "install", "--quiet", "--no-compile", f"{wheel}[etcd,s3]"], check=True)
+    subprocess.run([folder / "bin/pip", "install", "--quiet", "--no-compile", f"{wheel}[etcd,s3]", *PYTEST], check=True)
     (packages,) = folder.glob("lib/python*/site-packages")
     (packages / "deprecations.pth").write_text(DEPRECATIONS_FAIL)
     return folder / "bin"
@@ -147,6 +149,7 @@ def test_the_tour_works_with_what_pip_installs(installed: Installed, tmp_path: P
     assert subprocess.check_output([bins / "python", "-c", WATCH_AND_LOCK], env=environment) == b"value\n"
     if versions == "newest-python":
         subprocess.run([bins / "python", "-c", LAZY_ANNOTATIONS], env=environment, check=True)
+        subprocess.run([bins / "pytest", "--noconftest", *ASYNCIO_TESTS], cwd=ROOT, env=environment, check=True)
     assert str(bins.parent) in said, said
     assert said.split()[-1] == __version__
     temporary = tmp_path / "data"

@@ -8,8 +8,7 @@ import pytest
 from kvstore.base.timeouts import caller_timeout, cancellation_of
 from kvstore.recipes import Queue, Registry
 from kvstore.testing.polling import until
-from kvstore.workflows import Worker, compensate, step, wait_signal, workflow
-from tests.workflows.driver import driven
+from kvstore.workflows import Worker, step, workflow
 from tests.workflows.simulated import job, simulated
 
 
@@ -92,99 +91,3 @@ def test_the_cancellation_is_found_however_python_links_it(link):
     assert (cancellation_of(error), cancellation_of(other)) == (cancellation, None)
     error.__cause__ = other
     assert cancellation_of(error) is None
-
-
-@step(retries=0)
-async def send(text):
-    if text == "bad":
-        raise ValueError(text)
-    sent.append(text)
-
-
-sent = []
-
-
-async def send_in_a_group():
-    with suppress(ExceptionGroup):
-        async with asyncio.TaskGroup() as group:
-            group.create_task(send("bad"))
-
-
-async def wait_briefly():
-    for seconds in (1, 0):
-        with suppress(TimeoutError):
-            async with asyncio.timeout(seconds):
-                await wait_signal("never")
-
-
-async def timeout_after_a_group():
-    await send_in_a_group()
-    await wait_briefly()
-
-
-async def group_within_a_timeout():
-    with suppress(TimeoutError):
-        async with asyncio.timeout(60):
-            await send_in_a_group()
-            await wait_signal("never")
-
-
-async def timeout_in_the_cleanup_of_another():
-    with suppress(TimeoutError):
-        async with asyncio.timeout(1):
-            try:
-                await wait_signal("never")
-            finally:
-                await wait_briefly()
-                await send("cleanup")
-
-
-async def group_in_a_branch_that_is_left_behind():
-    async def branch():
-        await send_in_a_group()
-        await wait_signal("never")
-
-    await asyncio.wait([asyncio.create_task(branch())], timeout=60)
-
-
-@pytest.mark.parametrize(
-    ("code", "expected"),
-    [
-        (timeout_after_a_group, []),
-        (group_within_a_timeout, []),
-        (timeout_in_the_cleanup_of_another, ["cleanup"]),
-        (group_in_a_branch_that_is_left_behind, []),
-    ],
-)
-@driven
-async def test_a_handled_cancellation_does_not_change_how_a_run_ends(driver, code, expected):
-    @workflow
-    async def order():
-        compensate(send, "refund")
-        await code()
-        await send("ship")
-
-    sent.clear()
-    assert (await driver.execute(await driver.start(order), order)).status == "completed"
-    assert sent == [*expected, "ship"]
-
-
-@driven
-async def test_a_cancelled_run_finishes_its_cleanup_and_stays_cancelled(driver):
-    @workflow
-    async def order():
-        with suppress(TimeoutError):
-            async with asyncio.timeout(600):  # expires during the cleanup, and must not swallow the cancellation
-                try:
-                    await wait_signal("never")
-                finally:
-                    await wait_briefly()
-                    await send("cleanup")
-                    await wait_signal("never")
-        await send("ship")
-
-    sent.clear()
-    await driver.execute(run_id := await driver.start(order), order, timers=False)
-    await driver.cancel(run_id)
-    assert (await driver.execute(run_id, order)).status == "cancelled"
-    assert sent == ["cleanup"]

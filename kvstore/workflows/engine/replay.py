@@ -347,6 +347,8 @@ class Replay(Scheduler):
                 raise
             outcome = _continuation(error) or Outcome("failed", error=self._failure(error))
         self.returned = True
+        while self._main.cancelling():  # a failed TaskGroup repeats a cancellation, which must not end the rollback
+            self._main.uncancel()
         await self._end_branches(failed=outcome.status == "failed")
         while outcome.status in ("failed", "cancelled") and self.compensations:
             try:

@@ -16,7 +16,7 @@ from contextvars import Context, copy_context
 from typing import Any, NoReturn
 
 from kvstore.runs.records import Entry
-from kvstore.workflows.engine.cancellations import CountingTask, timer_callback
+from kvstore.workflows.engine.cancellations import CountingTask, before_callback, before_new_work, timer_callback
 from kvstore.workflows.errors import WorkflowError
 
 CALLBACKS_MAX = 1_000_000  # between two journal entries
@@ -107,6 +107,7 @@ class Scheduler(asyncio.AbstractEventLoop):
                 return
             handle, context, callback, args = self._queue.popleft()
             if not handle.cancelled():
+                before_callback(callback)
                 try:
                     context.run(callback, *args)
                 except (Exception, SystemExit) as error:
@@ -141,12 +142,14 @@ class Scheduler(asyncio.AbstractEventLoop):
         return handle
 
     def create_future(self) -> asyncio.Future[Any]:
+        before_new_work(self)
         return asyncio.Future(loop=self)
 
     def create_task(self, coro: Any, *, name: Any = None, context: Any = None, **_: Any) -> asyncio.Task[Any]:
         if self._created and _inside_as_completed():
             coro.close()
             self.refuse("asyncio.as_completed starts coroutines in random order: wrap each in asyncio.create_task")
+        before_new_work(self)
         self._created += 1
         context = copy_context() if context is None else context
         kind = SignalTask if getattr(coro, "__qualname__", "") == "wait_signal" else _Task
