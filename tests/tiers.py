@@ -112,6 +112,7 @@ MEDIUM_FILES = {
     "transport/test_evidence.py",
     "workflows/test_attrs_converters.py",
     "workflows/test_check.py",
+    "workflows/test_cleanup_blocks.py",
     "workflows/test_continue.py",
     "workflows/test_eager.py",
     "workflows/test_heartbeats.py",

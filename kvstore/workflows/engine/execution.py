@@ -219,7 +219,8 @@ class Execution:
         stop = self._stops.due()
         if self._waits.end_due(stop.time if stop else None, self._end_wait):
             return not self._waits.needs_inbox
-        if stop := self._stops.take(self._running, busy=bool(self._running or self._interrupted)):
+        startable = (call for call in self._ready if not self._permits.holds_back(call))
+        if stop := self._stops.take(self._running, startable, busy=bool(self._running or self._interrupted)):
             self._deliver(Entry(stop.kind, stop.kind, "", "completed", self._journal.now()))
         return stop is not None
 
@@ -298,10 +299,10 @@ class Execution:
         self._waits.add(call)
 
     def _new_attempt(self, call: WorkflowCall) -> Attempt:
-        return Attempt(self._journal, call, self._supervisor, self._wants_steps_to_end)
+        return Attempt(self._journal, call, self._supervisor, functools.partial(self._wants_to_end, call))
 
-    def _wants_steps_to_end(self) -> bool:
-        return self._state is State.ENDED or self._stops.cancelled_at is not None
+    def _wants_to_end(self, call: WorkflowCall) -> bool:
+        return self._state is State.ENDED or (self._stops.cancelled_at is not None and call not in self._stops.cleanup)
 
     # -- effects
     async def _act(self) -> Result | None:
@@ -364,7 +365,8 @@ class Execution:
         for call in list(self._ready):
             if len(self._running) >= PARALLEL_STEPS_MAX or self._state is State.DRAINING:
                 break
-            if (stopping and call not in self._interrupted) or self._permits.holds_back(call):
+            exempt = call in self._interrupted or call in self._stops.cleanup
+            if (stopping and not exempt) or self._permits.holds_back(call):
                 continue
             if call.request.step.transactional:
                 transactional = transactional or call
@@ -373,6 +375,7 @@ class Execution:
             else:
                 del self._ready[call]
                 self._interrupted.discard(call)
+                call.sites = ()  # an attempt that a stop ends must not start again as cleanup
                 attempt = self._new_attempt(call)
                 task = self._loop.create_task(self._attempt(call, attempt))
                 self._running[call] = _Running(attempt, task)

@@ -25,6 +25,7 @@ from kvstore.runs.records import Entry, Failure, Run, Status
 from kvstore.runs.rules import GUARD, INPUT, rules_of
 from kvstore.workflows.context import CURRENT, RunContext, digest
 from kvstore.workflows.engine import cancellations, wait_for
+from kvstore.workflows.engine.cleanup import Sites
 from kvstore.workflows.engine.scheduler import Scheduler, SignalTask, Unloaded
 from kvstore.workflows.errors import NonDeterminism, PayloadError, is_deliberate
 from kvstore.workflows.values import payload
@@ -47,6 +48,7 @@ class WorkflowCall:
     arguments: int = 0  # see Entry
     time: int = 0  # of the last outcome before it, which is the same on replay
     variables: Context = field(default_factory=copy_context, kw_only=True)  # of the calling branch
+    sites: Sites = field(default=(), kw_only=True)  # of a step, until it starts
 
 
 class ContinueAsNew(BaseException):
@@ -190,6 +192,8 @@ class Replay(Scheduler):
         call = self.pending[position] = WorkflowCall(
             position, kind, name, request, future, self.order, hint, arguments, self._time
         )
+        if kind == "step" and entry is None:
+            call.sites = self.call_sites()
         self.issued.append(call)
         future.add_done_callback(lambda _: self._abandon(position))
         return future

@@ -17,6 +17,7 @@ from typing import Any, NoReturn
 
 from kvstore.runs.records import Entry
 from kvstore.workflows.engine.cancellations import CountingTask, before_callback, before_new_work, timer_callback
+from kvstore.workflows.engine.cleanup import Sites, call_sites
 from kvstore.workflows.errors import WorkflowError
 
 CALLBACKS_MAX = 1_000_000  # between two journal entries
@@ -33,6 +34,8 @@ class Unloaded(BaseException):
 
 class _Task(CountingTask):
     """Hashes by creation order, so that the sets that `asyncio.wait` returns iterate in the same order on replay."""
+
+    sites: Sites = ()  # that created it
 
     def __init__(self, work: Any, number: int, **options: Any) -> None:
         self.number = number
@@ -154,12 +157,17 @@ class Scheduler(asyncio.AbstractEventLoop):
         context = copy_context() if context is None else context
         kind = SignalTask if getattr(coro, "__qualname__", "") == "wait_signal" else _Task
         task = kind(coro, self._created, loop=self, name=name, context=context)
+        task.sites = self.call_sites()
         if self._unloaded:
             coro.close()
         else:
             self.tasks[task] = context
             task.add_done_callback(self.tasks.pop)
         return task
+
+    def call_sites(self) -> Sites:
+        task = asyncio.current_task(self)
+        return call_sites(Scheduler._run_callbacks.__code__, task.sites) if isinstance(task, _Task) else ()
 
     def get_debug(self) -> bool:
         return False

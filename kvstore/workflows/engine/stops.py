@@ -2,6 +2,7 @@
 
 Invariant: the code is interrupted once its steps have ended or had their time. Only then can a compensation overtake
            a step.
+Invariant: a stop also waits for the cleanup steps that the code has reached meanwhile, for LONG_GRACE_MS in all.
 Invariant: a run that is ending starts no step, such as a compensation, until the children that it has cancelled have
            stopped or had their time. The same holds for the steps that its code has given up.
 """
@@ -14,12 +15,13 @@ from typing import Any, NamedTuple
 
 from kvstore.workflows.definitions import Workflow
 from kvstore.workflows.engine.attempt import after
+from kvstore.workflows.engine.cleanup import is_cleanup
 from kvstore.workflows.engine.journal import Journal
 from kvstore.workflows.engine.replay import Replay, WorkflowCall
 
 STOP_GRACE_MS = 5_000  # how long async steps may continue after a cancellation, timeout or failure
 THREAD_GRACE_MS = 10_000  # the same for plain steps, after a cancellation or timeout. Then they are abandoned
-LONG_GRACE_MS = 300_000  # for cancelled children, and for abandoned threads that hold a slot
+LONG_GRACE_MS = 300_000  # for cancelled children, cleanup steps, and abandoned threads that hold a slot
 SUSPECT_CRASHES = 3  # in a row. The steps that they have interrupted may be their cause
 
 
@@ -32,6 +34,8 @@ class Stops:
     def __init__(self, journal: Journal, replay: Replay, workflow: Workflow[..., Any]) -> None:
         self.grace_end: int | None = None  # set while a stop waits for steps
         self.cancelled_at: int | None = None  # from then on, running steps see that they are cancelled
+        self.cleanup: set[WorkflowCall] = set()  # ready or running steps that the stop lets finish
+        self._cleanup_end = 0
         self._journal = journal
         self._replay = replay
         run = journal.run
@@ -62,20 +66,30 @@ class Stops:
         """Such steps usually run again before a stop. One that ends its workers would keep the run from ever ending."""
         return self._journal.run.crashes >= SUSPECT_CRASHES and self.due() is not None
 
-    def take(self, running: Iterable[WorkflowCall], *, busy: bool) -> Stop | None:
+    def take(self, running: Iterable[WorkflowCall], ready: Iterable[WorkflowCall], *, busy: bool) -> Stop | None:
         """The stop to deliver now. `busy` is whether steps are running, or must run again first."""
         if (stop := self.due()) is not None:
             now = self._journal.now()
             self.grace_end = self.grace_end or now + STOP_GRACE_MS
             if self._journal.cancel is not None or (self._time_limit or math.inf) <= now:
                 self.cancelled_at = self.cancelled_at or now
-            if busy and now < (self.steps_end(running) or math.inf):
+            self._cleanup_end = self._cleanup_end or now + LONG_GRACE_MS
+            self.cleanup.intersection_update(running)
+            if now < self._cleanup_end and not self.skips_interrupted_steps:
+                self.cleanup.update(call for call in ready if is_cleanup(call.sites))
+            if (busy or self.cleanup) and now < (self.steps_end(running) or math.inf):
                 return None
         self.grace_end = self.cancelled_at = None
+        self._cleanup_end = 0
+        self.cleanup.clear()
         return stop
 
     def steps_end(self, running: Iterable[WorkflowCall]) -> int | None:
         """When a stop no longer waits for the running steps. A mere failure of another branch waits for threads."""
+        end = self._ordinary_end(running)
+        return max(end, self._cleanup_end) if self.cleanup and end is not None else end
+
+    def _ordinary_end(self, running: Iterable[WorkflowCall]) -> int | None:
         timeouts = [call.request.step.timeout or 0 for call in running if call.request.step.threaded]
         if not timeouts:
             return self.grace_end

@@ -1,0 +1,55 @@
+"""Recognizes the steps that clean up: those called from `finally`, `__aexit__`, or an `except` that raises again.
+
+A stop waits for the steps in progress. The code may then enter such a block without an exception, and the stop would
+interrupt the very call that was written for it.
+
+Invariant: this decides only when a stop is journalled, so a replay never depends on the source being available.
+"""
+
+from __future__ import annotations
+
+import ast
+import functools
+import inspect
+import linecache
+from types import CodeType
+
+Sites = tuple[tuple[CodeType, int], ...]
+"""The functions and lines that led to a call, innermost first."""
+
+SITES_MAX = 64  # tasks that start tasks could otherwise extend them without end
+
+
+def call_sites(outermost: CodeType, inherited: Sites) -> Sites:
+    """The current stack below `outermost`, followed by the sites that created its task."""
+    sites, frame = [], inspect.currentframe()
+    while frame is not None and (frame := frame.f_back) is not None and frame.f_code is not outermost:
+        sites.append((frame.f_code, frame.f_lineno))
+    return (*sites, *inherited)[:SITES_MAX]
+
+
+def is_cleanup(sites: Sites) -> bool:
+    return any(
+        code.co_name == "__aexit__"
+        or any(line in block and code.co_firstlineno < block.start for block in _blocks(code.co_filename))
+        for code, line in sites
+    )
+
+
+@functools.lru_cache(maxsize=256)
+def _blocks(file: str) -> list[range]:
+    """The lines of each cleanup block."""
+    try:
+        tree = ast.parse("".join(linecache.getlines(file)))
+    except (SyntaxError, ValueError, RecursionError):  # the file has been replaced
+        return []
+    blocks = []
+    for node in ast.walk(tree):
+        match node:
+            case (
+                ast.Try(finalbody=[_, *_] as body)
+                | ast.TryStar(finalbody=[_, *_] as body)
+                | ast.ExceptHandler(body=[*_, ast.Raise()] as body)
+            ):
+                blocks.append(range(body[0].lineno, (body[-1].end_lineno or 0) + 1))
+    return blocks
