@@ -5,12 +5,12 @@ Invariant: only the process that opened a lease renews or revokes it.
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import Callable
 from contextlib import suppress
 from typing import Self
 
 from kvstore.base.errors import KVError, Timeout, Unavailable
-from kvstore.base.timeouts import caller_timeout
 from kvstore.client import lease_calls
 from kvstore.client.blocking.loop_thread import LoopThread
 from kvstore.client.features.renewer import Holding, Renewer
@@ -82,9 +82,14 @@ class Lease:
         """Wait until the lease is lost, or for `timeout` seconds, and return `lost`."""
         if not self.lost:
             self._submitter.runtime.checked()
-            with suppress(TimeoutError):
-                async with caller_timeout(timeout):
-                    await self._held().ended.wait()
+            if timeout is None:
+                await self._held().ended.wait()
+            else:  # on Python 3.11.2, asyncio.timeout fails in a task that has handled a cancellation
+                ending = asyncio.create_task(self._held().ended.wait())
+                try:
+                    await asyncio.wait([ending], timeout=timeout)
+                finally:
+                    ending.cancel()
         return self.lost
 
     async def revoke(self, *, timeout: float | None = None) -> None:

@@ -14,10 +14,10 @@ import logging
 import math
 from collections import deque
 
-from kvstore.base.timeouts import caller_timeout
 from kvstore.client import Client, Compacted, DiskFull, InvalidResumeToken, Overloaded, Timeout, TLSError, Unavailable
 from kvstore.recipes.partition import Entry, Message, Partition
 from kvstore.recipes.tasks import first, spawn
+from kvstore.recipes.timeouts import caller_timeout
 
 SPREAD_MAX = 128
 SPREAD_GROWTH = 4

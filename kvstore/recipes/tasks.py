@@ -10,8 +10,8 @@ import traceback
 from collections.abc import Coroutine
 from typing import Any, TypeVar
 
-from kvstore.base.timeouts import cancellation_of
 from kvstore.client import Lease
+from kvstore.recipes.timeouts import cancellation_of
 
 T = TypeVar("T")
 

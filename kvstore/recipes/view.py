@@ -6,12 +6,12 @@ import asyncio
 from collections.abc import Callable, Iterable
 from typing import Generic, Self
 
-from kvstore.base.timeouts import caller_timeout
 from kvstore.client import Client, Event
 from kvstore.recipes.arguments import checked_timeout
 from kvstore.recipes.bridge import C, Resource, T, bridged
 from kvstore.recipes.mirror import Records, follow
 from kvstore.recipes.tasks import spawn, stop
+from kvstore.recipes.timeouts import caller_timeout
 
 
 class View(Resource[C], Generic[C, T]):

@@ -10,7 +10,7 @@ import time
 from collections.abc import Callable
 from typing import TypeVar
 
-from kvstore.base.timeouts import caller_timeout
+from kvstore.recipes.timeouts import caller_timeout
 
 T = TypeVar("T")
 

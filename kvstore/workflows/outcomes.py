@@ -12,9 +12,9 @@ from contextlib import suppress
 from functools import partial
 from typing import TypeVar
 
-from kvstore.base.timeouts import caller_timeout
 from kvstore.client import Client, Compacted, InvalidResumeToken
 from kvstore.recipes.tasks import first
+from kvstore.recipes.timeouts import caller_timeout
 from kvstore.runs import store
 from kvstore.runs.keys import RunKeys
 from kvstore.runs.records import FINISHED, Published, Run, decode

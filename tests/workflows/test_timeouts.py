@@ -5,8 +5,8 @@ from contextlib import suppress
 
 import pytest
 
-from kvstore.base.timeouts import caller_timeout, cancellation_of
 from kvstore.recipes import Queue, Registry
+from kvstore.recipes.timeouts import caller_timeout, cancellation_of
 from kvstore.testing.polling import until
 from kvstore.workflows import Worker, step, workflow
 from tests.workflows.simulated import job, simulated

@@ -14,7 +14,7 @@ from typing import Any, cast
 
 import msgspec
 
-from kvstore.base.timeouts import cancellation_of
+from kvstore.recipes.timeouts import cancellation_of
 from kvstore.runs.limits import ERROR_CHARACTERS_MAX
 from kvstore.workflows.values import snapshots
 from kvstore.workflows.values.hints import package_of
