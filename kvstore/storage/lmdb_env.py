@@ -53,7 +53,7 @@ def open_environment(folder: Path, *, map_bytes: int) -> lmdb.Environment:
             max_dbs=0,
             max_readers=READERS_MAX,
             readahead=True,  # saves disk reads on a cold cache; Linux backs off if it mostly misses
-            meminit=False,  # no need to zero pages: anyone who can read the file can read the data
+            meminit=True,  # otherwise the unused part of a page takes freed heap memory, such as tokens, to the disk
             sync=True,
             metasync=True,
             writemap=False,  # a writable map would let a stray pointer write into the file
