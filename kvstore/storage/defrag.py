@@ -6,6 +6,7 @@ to the copy in one step.
 Invariant: the copy is durable and holds the last commit before the rename, and the rename is durable before the next
            commit. A crash therefore leaves the old file or the new one, with the same records.
 Invariant: the copy replaces the file only if every page and record of it has passed the check of `file_check`.
+Invariant: every unused byte of the copy is zero. Releases before 0.6 left parts of the process's memory in such bytes.
 Invariant: a failure before the switch leaves the store running on the old file.
 """
 
@@ -29,6 +30,7 @@ from kvstore.storage.held_path import HeldPath
 from kvstore.storage.inventory.blocks import Layout
 from kvstore.storage.lmdb_env import COPY_FILE, LOCK_FILE, live_bytes, open_environment, sizes
 from kvstore.storage.lmdb_file import DATA_FILE
+from kvstore.storage.lmdb_pages import BadPage, PageFile, Tree
 from kvstore.storage.os_limits import explain_limit
 from kvstore.storage.syscalls import sync_file, sync_path
 from kvstore.system.private_files import FILE_MODE, create_private
@@ -89,10 +91,11 @@ class DefragJob:
         with create_private(path) as file:
             os.fchmod(file.fileno(), mode)
             env.copyfd(file.fileno(), compact=True)
-            sync_file(file.fileno())
-        with suppress(FileDamaged):
-            if not damaged_records(path, self._layout, shared=False):
-                return
+            with suppress(BadPage, FileDamaged):
+                _clear_unused(path, file.fileno())
+                sync_file(file.fileno())
+                if not damaged_records(path, self._layout, shared=False):
+                    return
         raise CopyDamaged(f"{self._folder / DATA_FILE} or its copy is damaged, so the file stays; see `kvctl doctor`")
 
     # -- event loop
@@ -127,6 +130,15 @@ class DefragJob:
         if self._error is not None:
             raise self._error
         return self._released_bytes
+
+
+def _clear_unused(path: Path, descriptor: int) -> None:
+    """LMDB's copy leaves out free pages, but takes unused parts of the others along. Raises BadPage, OSError."""
+    with PageFile(path) as file:
+        for offset, data in Tree(file, file.checked_meta()).clearing_writes():
+            written = 0
+            while written < len(data):
+                written += os.pwrite(descriptor, data[written:], offset + written)
 
 
 def copy_bytes(file: Mapping[str, int]) -> int:

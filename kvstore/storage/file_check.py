@@ -179,7 +179,7 @@ def _copy(folder: Path, tree: Tree, layout: Layout, listed_to: bytes) -> int:
     copy.unlink(missing_ok=True)
     map_bytes = 4 * old.st_size + _SPARE_MAP_BYTES
     try:
-        with lmdb.open(str(copy), subdir=False, map_size=map_bytes, mode=FILE_MODE, sync=False) as target:
+        with lmdb.open(str(copy), subdir=False, map_size=map_bytes, mode=FILE_MODE, sync=False, meminit=True) as target:
             lost = salvage(tree, tree.loose, target, layout, listed_to)
     except lmdb.Error as error:
         raise StartedTooEarly(

@@ -38,6 +38,7 @@ _U64 = struct.Struct("=Q")
 
 _P_BRANCH, _P_LEAF, _P_OVERFLOW, _P_META = 0x01, 0x02, 0x04, 0x08
 _F_BIGDATA = 0x01
+_HEAD_PADDING = 8  # two unused bytes begin this far before the end of a page's header
 _DEPTH_MAX = 32
 _KEY_BYTES_MAX = 511
 _FREE_FLAGS = (0x0008, 0x4008)  # integer keys, and possibly a file that was created without a folder of its own
@@ -248,6 +249,39 @@ class Tree:
             if overflow:
                 raw, nodes, _ = self._leaf(page, start, end)
                 yield from (self._extent(raw, at, size) for at, size, large in nodes if large)
+
+    def clearing_writes(self) -> Iterator[tuple[int, bytes]]:
+        """The (offset, data) that zero every byte of the tree's pages that is in no header, index, key or value."""
+        branches: list[int] = []
+        for page, start, end in self._leaves(b"", refuse, branches.append):
+            while branches:
+                branch = branches.pop()
+                raw = self._read(branch)
+                offsets, _ = self._offsets(raw, branch, _P_BRANCH)
+                ends = [at + _NODE.size + _NODE.unpack_from(raw, at)[2] for at in offsets]
+                yield branch * self._page_bytes, self._cleared(raw, ends)
+            raw, nodes, keys = self._leaf(page, start, end)
+            ends = [at + (self._format.reference_bytes if large else size) for at, size, large in nodes]
+            if self._format.key_padding:
+                ends += [at - 1 for (at, _, _), key in zip(nodes, keys, strict=True) if len(key) & 1]
+            yield page * self._page_bytes, self._cleared(raw, ends)
+            for at, size, large in nodes:
+                if large:
+                    extent = self._extent(raw, at, size)
+                    value = extent.start * self._page_bytes + self._head_bytes
+                    yield value - _HEAD_PADDING, bytes(2)
+                    yield value + size, bytes(extent.stop * self._page_bytes - value - size)
+
+    def _cleared(self, raw: bytes, ends: list[int]) -> bytes:
+        """A branch or leaf page with zeros in its free space, and in the padding after each of `ends` that is odd."""
+        _, _, lower, upper = self._format.page_head.unpack_from(raw)
+        page, base, padding = bytearray(raw), self._format.offset_base, self._head_bytes - _HEAD_PADDING
+        page[padding : padding + 2] = bytes(2)
+        page[base + lower : base + upper] = bytes(upper - lower)
+        for end in ends:
+            if end & 1 and end < len(page):
+                page[end] = 0
+        return bytes(page)
 
     def loose(self, wanted: Callable[[bytes], bool]) -> Iterator[Pair]:
         """Whatever looks like a record with a `wanted` key, in any page: live, freed, or skipped by `steps`."""
