@@ -39,6 +39,7 @@ from kvstore.cli.render import counted, note, print_json, visible
 from kvstore.cli.rest import Rest
 from kvstore.cli.target import NumberRange, Target, kvctl_command
 from kvstore.cli.threads import in_daemon_thread
+from kvstore.system.core_dumps import disable_core_dumps
 
 INTERVAL_SECONDS_MIN = 0.01
 INTERVAL_SECONDS_MAX = 86_400.0
@@ -98,6 +99,7 @@ async def follow(
     recovered or restored from, which is then continued. A follower that was running on it stops. This needs the admin
     role; with --only, a read grant on the whole keyspace is enough.
     """
+    disable_core_dumps()
     if retain is not None and not retain.seconds:
         raise click.BadParameter("the retention must be at least 1s", param_hint="--retain")
     warn_of_ignored_keyspace(target, only)

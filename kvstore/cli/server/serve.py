@@ -5,6 +5,7 @@ Invariant: SIGHUP reloads the secret file and the TLS files; an invalid file cha
 Invariant: the first SIGTERM or SIGINT transfers leadership and completes requests in flight. A second one exits
            immediately, which is as safe as a crash. A supervised node leaves that to its supervisor.
 Invariant: a failed assertion in any callback or task stops the process; asyncio alone would only log it.
+Invariant: a crash writes no core dump.
 
 Exit codes: 0 stopped on request, 1 fatal error, 2 refused to start, 75 could not start for a reason that may pass.
 """
@@ -36,6 +37,7 @@ from kvstore.cli.server.settings import SETTINGS, SUPERVISED, ServeSettings, res
 from kvstore.cli.target import new_event_loop
 from kvstore.system import allocator
 from kvstore.system.child_process import EXIT_WITH_STDIN
+from kvstore.system.core_dumps import disable_core_dumps
 from kvstore.system.crash_guard import SERVING_CPU_SECONDS, STARTING_CPU_SECONDS, CrashGuard
 from kvstore.system.queued_output import dropped_lines, exit_now, limit_native_waits, queue_stream
 
@@ -94,6 +96,7 @@ def _settings_options(function: Callable[..., Any]) -> Callable[..., Any]:
 @_settings_options
 def serve(config_file: Path | None, **flags: Any) -> None:
     """Run one node of the store, or several as one host."""
+    disable_core_dumps()
     if queue_stream("stderr") is not None:
         limit_native_waits(sys.stderr.fileno())
     inherited = json.loads(os.environ.pop(SUPERVISED, "null"))
