@@ -3,12 +3,12 @@
 import asyncio
 import functools
 import random
-import sys
 from contextlib import suppress
 
 import pytest
 
 from kvstore.workflows import compensate, step, wait_signal, workflow
+from tests.workflows.cancellation_faults import INTERRUPTS_CLEANUP, LOSES_CANCELLATION
 from tests.workflows.driver import driven
 
 sent = []
@@ -147,6 +147,10 @@ FAILING_GROUPS = [
     group_whose_body_waits_too,
     group_that_fails_while_its_body_cleans_up,
 ]
+MARKED_GROUPS = [
+    pytest.param(group, marks=LOSES_CANCELLATION if group is group_that_fails_while_its_body_cleans_up else ())
+    for group in FAILING_GROUPS
+]
 
 
 async def cancelled(driver, order):
@@ -156,7 +160,7 @@ async def cancelled(driver, order):
     return (await driver.execute(run_id, order)).status, sent
 
 
-@pytest.mark.parametrize("group", FAILING_GROUPS)
+@pytest.mark.parametrize("group", MARKED_GROUPS)
 @driven
 async def test_a_failing_group_loses_no_cancellation_and_no_timeout(driver, group):
     async def order():
@@ -203,8 +207,8 @@ async def test_code_can_still_catch_a_cancellation_that_passes_through_a_group(d
     assert await cancelled(driver, order) == ("completed", ["cleanup", "ship"])
 
 
-@pytest.mark.skipif(sys.version_info >= (3, 13), reason="on this Python, a failed group cancels its parent again")
-@pytest.mark.parametrize("group", FAILING_GROUPS)
+@INTERRUPTS_CLEANUP
+@pytest.mark.parametrize("group", MARKED_GROUPS)
 @driven
 async def test_cleanup_runs_whole_before_a_dropped_cancellation_is_repeated(driver, group):
     @workflow
