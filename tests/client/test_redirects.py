@@ -254,8 +254,8 @@ async def test_a_slow_answer_is_not_silence() -> None:
         dialled = cluster.nodes["n1"].dialled
         cluster.then(Act.HANG)
         slow = asyncio.ensure_future(kv.put("a", "2", timeout=3))
-        with pytest.raises(TimeoutError):
-            await asyncio.wait_for(asyncio.shield(slow), 2.9)
+        await asyncio.wait([slow], timeout=2.9)
+        assert not slow.done()
         await kv.get("a")
         assert cluster.nodes["n1"].dialled == dialled
         await asyncio.gather(slow, return_exceptions=True)
