@@ -450,6 +450,30 @@ async def test_a_step_does_not_time_out_while_its_hook_commits(cluster, kv, runs
 
 
 @simulated
+async def test_a_commit_that_fails_after_the_timeout_fails_only_its_step(cluster, kv, runs):
+    @contextmanager
+    def committing():
+        yield
+        time.sleep(3)
+        raise KeyError
+
+    @step(timeout=1, retries=0)
+    def insert():
+        pass
+
+    @workflow
+    async def flow():
+        with pytest.raises(KeyError):
+            await insert()
+
+    reported = []
+    asyncio.get_running_loop().call_exception_handler = reported.append
+    async with Worker(kv, [flow], around_step=committing):
+        await runs.result(await runs.start(flow))
+    assert reported == []
+
+
+@simulated
 async def test_a_rollback_outlasts_a_second_cancellation_and_a_shutdown(cluster, kv, runs):
     @asynccontextmanager
     async def rolling_back():
