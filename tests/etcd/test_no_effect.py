@@ -1,9 +1,11 @@
 """A call of several steps that is refused leaves nothing behind, or reports that its outcome is unknown."""
 
 import asyncio
+from types import SimpleNamespace
 
 import pytest
 
+from jepsen.sim.loop import simulated
 from kvstore.api.etcd import errors, lock
 from kvstore.api.etcd.batcher import Batcher
 from kvstore.operations.leases import LeaseTtl, RevokeLease
@@ -58,3 +60,16 @@ def test_a_contender_that_cannot_leave_the_queue_reports_an_unknown_outcome(etcd
         with pytest.raises(Refused, match="timed out"):
             etcd.call("Lock", name=prefix, lease=lease)
     etcd.call("LeaseRevoke", ID=etcd.call("Range", **queue).kvs[0].lease)
+
+
+@simulated
+async def test_a_join_that_is_refused_after_its_call_was_cancelled_is_not_reported_as_a_bug():
+    joining = asyncio.get_running_loop().create_future()
+    queue = lock.LockQueue(SimpleNamespace(write=lambda *_: joining), None, b"name")
+    acquiring = asyncio.create_task(queue.acquire(lease=1))
+    await asyncio.sleep(1)
+    acquiring.cancel()
+    await asyncio.sleep(1)
+    joining.set_exception(errors.TOO_MANY_REQUESTS())
+    with pytest.raises(asyncio.CancelledError):
+        await acquiring

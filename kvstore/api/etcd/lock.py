@@ -84,7 +84,8 @@ class LockQueue:
             join.otherwise.append(NestedTxn(0, [Compare(key, "value", "!=", value)], [put]))
         joining = self._batcher.write(self._call, join)
         try:
-            ticket = _ticket(await asyncio.shield(joining), key, lease)
+            await asyncio.wait([joining])  # on Python 3.14, `shield` would log an error that `_leave` handles
+            ticket = _ticket(joining.result(), key, lease)
             return ticket, await self._wait(ticket)
         except (asyncio.CancelledError, RpcError, KVError) as error:
             leaving = (
