@@ -1,0 +1,40 @@
+"""`kvstore serve` with a probe, which also starts the work that a node leaves to its timers.
+
+Invariant: the only patch to the product is around `HostDriver.__init__`. If a name used here moves, the node exits.
+"""
+
+from __future__ import annotations
+
+import threading
+from typing import Any
+
+from benchmarks.cost.probe import Probe
+
+
+def main() -> None:
+    probe = Probe()
+    threading.settrace(probe.counter.on_call)  # the storage threads
+
+    from kvstore.cli.main import kvstore
+    from kvstore.host.driver import HostDriver
+
+    original = HostDriver.__init__
+
+    def init(host: HostDriver, *arguments: Any, **options: Any) -> None:
+        original(host, *arguments, **options)
+
+        def send_commits() -> None:
+            for _ in range(2):  # a leader sends its commit index in the second period without a commit
+                host.core.broadcast_commits()
+            if host.core.has_work:
+                host.schedule_iteration()
+
+        flusher = host.flusher
+        probe.connect({"send_commits": send_commits, "flush": flusher.begin, "is_flushing": lambda: flusher.in_flight})
+
+    HostDriver.__init__ = init  # type: ignore[method-assign, assignment]
+    kvstore(prog_name="kvstore")
+
+
+if __name__ == "__main__":
+    main()
