@@ -34,7 +34,9 @@ class Process:
         self._send(order)
         if not (line := await self._reader.readline()):
             raise MeterError("a measured process has exited")
-        return json.loads(line)
+        if "error" in (reply := json.loads(line)):
+            raise MeterError(f"the order `{order[0]}` raised {reply['error']}: update benchmarks/cost")
+        return reply["result"]
 
     def release(self) -> None:
         self._send(["run"])

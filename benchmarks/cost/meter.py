@@ -70,7 +70,7 @@ async def _measure_cluster(checkout: Path, loads: Sequence[Load], rows: Collecti
                     stage = f"the load `{load.name}`"
                     results |= await _run(lockstep, load, is_counted=any(row in rows for row in load.rows))
         except Exception as error:  # whatever it is, the logs explain it, and they end with the folder
-            raise MeterError(f"{stage} failed: {error!r}\n{_logs(folder)}") from error
+            raise MeterError(f"{stage} failed: {type(error).__name__}: {error}\n{_logs(folder)}") from error
     return results
 
 

@@ -49,12 +49,11 @@ class Probe:
         self._socket.setblocking(True)  # after add_reader, which undoes it
 
     def _obey(self) -> None:
-        try:
-            while (order := json.loads(self._lines.readline())) != ["run"]:
-                self._reply(self._orders[order[0]](*order[1:]))
-        except Exception as error:  # the loop would only log it, and leave the meter waiting
-            sys.excepthook(type(error), error, error.__traceback__)
-            os._exit(1)
+        while (order := json.loads(self._lines.readline())) != ["run"]:
+            try:
+                self._reply({"result": self._orders[order[0]](*order[1:])})
+            except Exception as error:  # the loop would only log it, and leave the meter waiting
+                self._reply({"error": repr(error)})
         self._loop.begin_turn()
 
     def _reply(self, value: Any) -> None:
