@@ -2,9 +2,7 @@
 
 import asyncio
 import json
-import os
 import re
-import shutil
 import sys
 from pathlib import Path
 
@@ -13,7 +11,7 @@ import pytest
 
 from benchmarks.cost import budget, meter
 from benchmarks.cost.__main__ import main
-from benchmarks.cost.counter import PACKAGES, BytecodeCounter
+from benchmarks.cost.counter import BytecodeCounter
 from benchmarks.cost.loads import LOADS, ROWS, Target, WrongResult
 from benchmarks.cost.lockstep import MeterError
 from benchmarks.run import ROOT
@@ -233,10 +231,11 @@ HostDriver.on_messages = planted
 @pytest.mark.slow
 @on_the_stored_python
 def test_a_regression_in_another_checkout_fails_and_is_named(tmp_path, capsys):
-    for package in PACKAGES:
-        shutil.copytree(ROOT / package, tmp_path / package, copy_function=os.symlink)
-    driver = "kvstore/host/driver.py"
-    (tmp_path / driver).unlink()
+    driver = Path("kvstore/host/driver.py")
+    (tmp_path / driver.parent).mkdir(parents=True)
+    for path in (ROOT / "raft", *ROOT.glob("kvstore/*"), *ROOT.glob("kvstore/host/*")):
+        if (name := path.relative_to(ROOT)) not in (driver, driver.parent) and name.name != "__pycache__":
+            (tmp_path / name).symlink_to(path)
     (tmp_path / driver).write_text((ROOT / driver).read_text() + PLANTED)
     children = set(psutil.Process().children())
     assert main(["--checkout", str(tmp_path), "--only", "flushed get"]) == 1
