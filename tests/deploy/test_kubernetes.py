@@ -24,10 +24,10 @@ from tests.deploy.chart import MANIFEST, ROOT, ZONE, needs, serving
 from tests.deploy.control_plane import PROGRAMS, ControlPlane, fetch
 from tests.deploy.local_pods import LocalPods, address_of
 from tests.deploy.release import REFUSAL, Release, set_status
+from tests.upgrade.programs import RELEASE_0_3, RELEASE_0_4, RELEASE_0_5
 
 pytestmark = [pytest.mark.slow, pytest.mark.xdist_group("kubernetes"), needs(*PROGRAMS)]
 
-RELEASE_0_3, RELEASE_0_4 = "ff1b9b3b", "50c9055a"
 MACHINES = {"a1": "a", "a2": "a", "a3": "a", "b1": "b", "b2": "b", "c1": "c", "c2": "c", "bare": None}
 ALLOCATABLE = {"cpu": "64", "memory": "64Gi", "pods": "100"}
 
@@ -346,6 +346,16 @@ def test_the_released_chart_upgrades_and_rolls_back_with_a_pod_down(plane, names
     release.await_protection(2)
     release.do("helm rollback kvstore 1 -n db")
     assert release.stopping() == []
+
+
+def test_the_chart_of_0_5_upgrades_one_pod_at_a_time(release, tmp_path):
+    release.do(f"git -C {ROOT} archive {RELEASE_0_5} deploy | tar -x -C {tmp_path}")
+    release.do(f"helm install kvstore {tmp_path}/deploy/helm/kvstore -n db")
+    release.report(0, 1, 2, ready=True)
+    eventually(lambda: release.budget()["status"]["disruptionsAllowed"])
+    release.do("helm upgrade kvstore deploy/helm/kvstore -n db --reuse-values")
+    release.roll(2, 1, 0)
+    assert release.is_current()
 
 
 def test_the_policy_that_is_kept_can_be_turned_off_and_on(plane, namespace, release):

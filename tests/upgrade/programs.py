@@ -11,6 +11,9 @@ FORMAT_2 = "979d1d07c135065c9699dec314cfe150013bd8d4"
 RELEASE_0_2 = "eacdd983e66a48cf2c114717e4d290f3ff70d576"  # directory format 3, backup format 1
 RELEASE_0_3 = "ff1b9b3b56e9112d521c6b25773ede048f7ad9dd"  # directory format 4, backup formats 2 and 3
 RELEASE_0_4 = "50c9055a8d645b4bff037e9946cf6bac66b01738"  # directory format 5, archive and encryption format 1
+RELEASE_0_5 = "da425b4fea124c8819b22281255a770d9e0d7be6"  # directory format 6, archive format 2, bundles
+VERSIONS = {RELEASE_0_2: "0.2.0", RELEASE_0_3: "0.3.0", RELEASE_0_4: "0.4.0", RELEASE_0_5: "0.5.0"}
+"""Every release. The tests of the public interface and of the documents cover each."""
 
 
 def program_of(commit: str) -> dict[str, str]:

@@ -10,21 +10,21 @@ import pytest
 
 from kvstore.testing.process_cluster import ProcessCluster
 from tests.upgrade import public_names
-from tests.upgrade.programs import RELEASE_0_2, RELEASE_0_3, RELEASE_0_4, program_of
+from tests.upgrade.programs import VERSIONS, program_of
 
 pytestmark = pytest.mark.slow
 
 
 def test_python_names_and_flags():
-    releases = [program_of(release) for release in (RELEASE_0_2, RELEASE_0_3, RELEASE_0_4)]
-    of_0_2, of_0_3, of_0_4, new = (
+    of_0_2, of_0_3, of_0_4, of_0_5, new = (
         set(subprocess.check_output([sys.executable, public_names.__file__], env=os.environ | program).splitlines())
-        for program in (*releases, {})
+        for program in (*map(program_of, VERSIONS), {})
     )
     assert b"kvctl put" in of_0_2
     assert b"kvctl watch" in of_0_3
     assert b"kvctl archive" in of_0_4
-    assert (of_0_2 | of_0_3 | of_0_4) - new == set()
+    assert b"kvctl bundle" in of_0_5
+    assert (of_0_2 | of_0_3 | of_0_4 | of_0_5) - new == set()
 
 
 def field_paths(value, path):
@@ -50,7 +50,7 @@ async def http_names(folder, program):
 
 async def test_routes_fields_and_metrics(tmp_path):
     new = await http_names(tmp_path / "new", {})
-    for release in (RELEASE_0_2, RELEASE_0_3, RELEASE_0_4):
+    for release in VERSIONS:
         old = await http_names(tmp_path / f"{release}-nodes", program_of(release))
         assert "/v1/status.cluster_id" in old
         assert old - new == set()

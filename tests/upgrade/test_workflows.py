@@ -1,6 +1,7 @@
 """Runs pass between the libraries of earlier releases and the current one, as in a rolling deployment or rollback."""
 
 import asyncio
+import itertools
 import json
 import os
 import sys
@@ -10,7 +11,7 @@ import pytest
 
 from kvstore.testing import LocalCluster
 from tests.upgrade import validated_program, workflow_program
-from tests.upgrade.programs import RELEASE_0_3, RELEASE_0_4, ROOT, program_of
+from tests.upgrade.programs import RELEASE_0_3, RELEASE_0_4, RELEASE_0_5, ROOT, program_of
 
 pytestmark = pytest.mark.slow
 
@@ -104,3 +105,22 @@ async def test_runs_of_0_4_keep_their_values_and_it_continues_newer_ones():
 
         await new("signal", "ono", "nno")  # the validated values must not be validated again by 0.4
         assert await old("work", "ono", "nno") == {"ono": before, "nno": before}
+
+
+async def test_runs_pass_between_0_5_and_this_version_in_every_order():
+    async with (
+        LocalCluster(1) as cluster,
+        cluster.client() as kv,
+        released_library(cluster.endpoints, RELEASE_0_5, "0.5.0", validated_program) as old,
+    ):
+
+        async def new(command, *batches):
+            return await workflow_program.perform(kv, command, batches, validated_program.WORKFLOWS)
+
+        expected = NEW | {"plain_model": [500] * 3, "from_json": [500] * 2, "sent_whole": [500] * 2}
+        for starter, first, second in itertools.product((old, new), repeat=3):
+            batch = "".join("o" if version is old else "n" for version in (starter, first, second))
+            await starter("start", batch)
+            await first("work", batch)
+            await starter("signal", batch)
+            assert await second("work", batch) == {batch: expected}

@@ -1,4 +1,4 @@
-"""Upgrades real 0.4 processes, and rolls one back."""
+"""Upgrades real 0.4 and 0.5 processes, and rolls one back."""
 
 import asyncio
 import os
@@ -30,9 +30,10 @@ from tests.upgrade.clusters import (
     replace_program,
     risen,
 )
-from tests.upgrade.programs import RELEASE_0_4
+from tests.upgrade.programs import RELEASE_0_4, RELEASE_0_5, VERSIONS
 
 pytestmark = pytest.mark.slow
+both_releases = pytest.mark.parametrize("release", [RELEASE_0_4, RELEASE_0_5], ids=VERSIONS.get)
 
 
 def values(generation, first, end):
@@ -56,7 +57,7 @@ async def stored(kv):
     return {item.key: item.value async for item in kv.scan(prefix="data/")}
 
 
-async def test_rolling_upgrade_with_a_rollback(tmp_path):
+async def test_rolling_upgrade_from_0_4_with_a_rollback(tmp_path):
     cluster, old = released_cluster(tmp_path, 3, RELEASE_0_4)
     expected = {}
     async with cluster, cluster.client(timeout=30) as kv:
@@ -96,6 +97,45 @@ async def test_rolling_upgrade_with_a_rollback(tmp_path):
             assert refusal in node.log.read_text()
 
 
+async def test_rolling_upgrade_from_0_5_with_a_rollback(tmp_path):
+    cluster, old = released_cluster(tmp_path, 3, RELEASE_0_5)
+    expected = {}
+    async with cluster, cluster.client(timeout=30) as kv:
+        await until(lambda: risen(cluster, "0.5.0"))
+        await cluster.keep_leaders()
+        await cluster.ask("n1", "POST", "/v1/shards/2/split", {"at": "bank/m"})
+        await change(kv, expected, 0)
+        async with released_client(cluster, old, "0.5.0"), Load(kv, pause=0.05) as load:
+            await replace_program(cluster, "n1", {})
+            await led_by(cluster, "n1", 2)
+            await change(kv, expected, 1)
+            await replace_program(cluster, "n2", {}, kill=True)
+            await replace_program(cluster, "n1", old, kill=True)  # possible until the last node is upgraded
+            await change(kv, expected, 2)
+            await kvctl(cluster.endpoints, "check")  # fails unless all replicas have the same hash
+            await replace_program(cluster, "n1", {})
+            assert await risen(cluster, "0.5.0")
+            assert [directory_format(tmp_path / name) for name in cluster.nodes] == [6, 6, 6]
+            await replace_program(cluster, "n3", {})
+            await until(lambda: risen(cluster))
+            await load.stop()
+            await load.check()
+        assert not load.outcomes.errors, load.outcomes.errors[:3]
+        await check_protected(cluster)
+
+        await cluster["n3"].stop()
+        for node in (cluster["n3"], cluster.joining("n4")):
+            node.surroundings = old
+            await node.start()
+            assert await node.ended(60) != 0
+            assert NEWER in node.log.read_text()
+        cluster["n3"].surroundings = {}  # the refused downgrade has done no harm
+        await cluster.start("n3")
+        await cluster.wait_ready("n3")
+        await kvctl(cluster.endpoints, "check")
+        assert await stored(kv) == expected
+
+
 async def test_a_node_that_lacks_records_cannot_be_downgraded(tmp_path):
     cluster, old = released_cluster(tmp_path, 3, RELEASE_0_4)
     async with cluster, cluster.client(timeout=30) as kv:
@@ -133,13 +173,14 @@ async def test_a_node_that_lacks_records_cannot_be_downgraded(tmp_path):
         assert await kv.get("data/0275+") == text
 
 
+@both_releases
 @pytest.mark.parametrize("kill", [False, True], ids=["stopped", "killed"])
-async def test_a_directory_keeps_its_data_history_leases_and_waiting_runs(tmp_path, kill):
+async def test_a_directory_keeps_its_data_history_leases_and_waiting_runs(tmp_path, kill, release):
     """A single node has no peer to repair it, so everything must come from the old files."""
-    cluster, old = released_cluster(tmp_path, 1, RELEASE_0_4)
+    cluster, old = released_cluster(tmp_path, 1, release)
     expected = {}
     async with cluster, cluster.client(timeout=30) as kv:
-        await until(lambda: risen(cluster, "0.4.0"))
+        await until(lambda: risen(cluster, VERSIONS[release]))
         await change(kv, expected, 0)
         await replace_program(cluster, "n1", old)  # moves the data into LMDB
         await change(kv, expected, 1)
@@ -167,9 +208,10 @@ async def test_a_directory_keeps_its_data_history_leases_and_waiting_runs(tmp_pa
         assert directory_format(tmp_path / "n1") == FORMAT_VERSION
 
 
-async def test_an_encrypted_archive_continues_across_the_upgrade(tmp_path, monkeypatch):
+@both_releases
+async def test_an_encrypted_archive_continues_across_the_upgrade(tmp_path, monkeypatch, release):
     """Each release adds increments to the same chain, and each restores it."""
-    cluster, old = released_cluster(tmp_path, 1, RELEASE_0_4)
+    cluster, old = released_cluster(tmp_path, 1, release)
     (key_file := tmp_path / "key").write_text(secrets.token_hex(32))
     key_file.chmod(0o600)
     archive = [str(tmp_path / "archive"), "--encryption-key-file", str(key_file)]
@@ -202,7 +244,7 @@ async def test_an_encrypted_archive_continues_across_the_upgrade(tmp_path, monke
             await programs.kill(follower)
 
     async with cluster, cluster.client(timeout=30) as kv, LocalCluster(1) as target:
-        await until(lambda: risen(cluster, "0.4.0"))
+        await until(lambda: risen(cluster, VERSIONS[release]))
         await change(kv, expected, 0)
         await follow(old, 1)
         await replace_program(cluster, "n1", {})
