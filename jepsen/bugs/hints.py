@@ -1,6 +1,6 @@
 """Saves the seed that last exposed each bug, so that tests need not search.
 
-Any change in the use of randomness can invalidate a saved seed, so callers must fall back to a search.
+Any change in the use of randomness can invalidate a saved seed, and `jepsen bugs --stale --save` then renews it.
 """
 
 from __future__ import annotations

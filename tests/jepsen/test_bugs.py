@@ -1,7 +1,7 @@
 """The simulation finds each planted bug, and the same seed passes without the bug.
 
-The search begins with the excerpt of a seed that last exposed the bug (jepsen/bugs/hints.json). Since code changes can
-invalidate it, the whole seed and other seeds follow. `make bugs` searches from seed 1 and updates the hints.
+Each test replays the excerpt of a seed that last exposed its bug (jepsen/bugs/hints.json). A code change can make that
+seed stale. The test then fails at once, because a search can take minutes and would be repeated by every later run.
 """
 
 from __future__ import annotations
@@ -21,19 +21,32 @@ from kvstore.base import limits
 from kvstore.host import flush
 from kvstore.state.shard import ShardState
 
+RENEW = "python -m jepsen bugs --stale --save"
 MORE_SEEDS = 60
 FOUND_BY_THE_STORE_MIN = 15
+
+
+def check_saved_seed(name: str) -> None:
+    hint = hints.load()[name]
+    verdict = confirm(name, hint.seed, hint.excerpt)
+    assert verdict is not None, f"seed {hint.seed} no longer exposes {name}. Run `{RENEW}`"
+    assert verdict.found is not None
+    assert verdict.clean is not None
+    assert not verdict.clean.why, f"without the bug seed {verdict.found.seed} fails too: {verdict.clean.why}"
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("name", BUGS)
 def test_a_bug_is_found(name: str) -> None:
-    hint = hints.load()[name]
-    seeds = [hint.seed, *(seed for seed in range(1, MORE_SEEDS + 1) if seed != hint.seed)]
-    verdict = confirm(name, hint.seed, hint.excerpt) or search(name, seeds, jobs=1, pool=None)
-    assert verdict.found is not None, f"not found in {verdict.seeds} seeds: {BUGS[name].says}"
-    assert verdict.clean is not None
-    assert not verdict.clean.why, f"without the bug seed {verdict.found.seed} fails too: {verdict.clean.why}"
+    check_saved_seed(name)
+
+
+@pytest.mark.medium
+def test_a_stale_seed_fails_and_names_its_remedy(monkeypatch: pytest.MonkeyPatch) -> None:
+    name = "previous-term-not-checked"
+    monkeypatch.setitem(BUGS, name, dataclasses.replace(BUGS[name], patches=()))
+    with pytest.raises(AssertionError, match=f"no longer exposes {name}. Run `{RENEW}`"):
+        check_saved_seed(name)
 
 
 @pytest.mark.parametrize("name", BUGS)
