@@ -14,7 +14,7 @@ def pytest_addoption(parser):
 
 
 def _fail_unexcused(config, report):
-    if report.skipped and config.getoption("--require-tools"):
+    if report.skipped and not hasattr(report, "wasxfail") and config.getoption("--require-tools"):
         reason = report.longrepr[2]
         if not EXCUSED.search(reason):
             report.outcome, report.longrepr = "failed", f"{reason} (--require-tools)"
