@@ -13,6 +13,7 @@
 ## make bugs          plant known bugs one at a time, and find a seed that exposes each
 ## make compose-test  inject faults into the containers (needs Docker with compose)
 ## make bench         the benchmarks (70 minutes, needs h2load); BENCH_ARGS takes subjects, --quick or --publish
+## make cost          count the bytecodes of each operation, and compare them with the budget
 ## make scale         measure more shards, nodes and clients (2 minutes)
 ## make load          benchmark the running cluster; LOAD_ARGS goes to kvctl bench
 ## make docs          build the manual into site/
@@ -21,6 +22,9 @@
 PYTHON ?= python3
 VENV := .venv
 BIN := $(VENV)/bin
+# The command that installs packages. CI sets it to `uv pip install`, which is faster but ignores pip's settings.
+INSTALL ?= $(BIN)/python -m pip install
+INSTALL_HERE := VIRTUAL_ENV=$(VENV) $(INSTALL) --quiet --editable
 SEED ?= 1
 PYTEST_ARGS ?=
 # Many tests mostly wait, so four workers suit two cores. At most 8: each worker has its own port range.
@@ -28,6 +32,7 @@ TEST_JOBS ?= 4
 PYTEST := $(BIN)/python -m pytest --durations 20 $(if $(filter-out 1,$(TEST_JOBS)),-n $(TEST_JOBS) --dist loadgroup --no-loadscope-reorder)
 QUICK := not slow and not medium
 BENCH_ARGS ?=
+COST_ARGS ?=
 SCALE_ARGS ?=
 LOAD_ARGS ?=
 JEPSEN_ARGS ?=
@@ -37,7 +42,7 @@ export PIP_DISABLE_PIP_VERSION_CHECK := 1
 # The tests start hundreds of processes. Without cached bytecode, each would recompile every module.
 unexport PYTHONDONTWRITEBYTECODE
 
-.PHONY: bytecode run test test-medium test-slow test-all lint sim bench scale load docs manifest secret credentials compose-test jepsen jepsen-long damage saga bugs lock clean
+.PHONY: bytecode run test test-medium test-slow test-all test-libraries test-clusters lint sim bench cost scale load docs manifest secret credentials compose-test jepsen jepsen-long damage saga bugs lock clean
 .DEFAULT_GOAL := help
 .PHONY: help
 help:
@@ -48,19 +53,19 @@ $(VENV)/installed: pyproject.toml
 	$(PYTHON) -c 'import sys; sys.exit("Python 3.11 or newer is needed, this is " + sys.version.split()[0] if sys.version_info < (3, 11) else 0)'
 	@echo "installing into $(VENV) ..."
 	$(PYTHON) -m venv $(VENV)
-	$(BIN)/python -m pip install --quiet --editable '.[etcd]'
+	$(INSTALL_HERE) '.[etcd]'
 	@touch $@
 
 $(VENV)/installed-test: $(VENV)/installed
-	$(BIN)/python -m pip install --quiet --editable '.[test,docs]'
+	$(INSTALL_HERE) '.[test,docs]'
 	@touch $@
 
 $(VENV)/installed-bench: $(VENV)/installed
-	$(BIN)/python -m pip install --quiet --editable '.[bench]'
+	$(INSTALL_HERE) '.[bench]'
 	@touch $@
 
 $(VENV)/installed-docs: $(VENV)/installed
-	$(BIN)/python -m pip install --quiet --editable '.[docs]'
+	$(INSTALL_HERE) '.[docs]'
 	@touch $@
 
 run: $(VENV)/installed
@@ -101,6 +106,9 @@ docs: $(VENV)/installed-docs
 
 bench: $(VENV)/installed-bench
 	$(BIN)/python -m benchmarks $(BENCH_ARGS)
+
+cost: $(VENV)/installed-test
+	$(BIN)/python -m benchmarks.cost $(COST_ARGS)
 
 scale: $(VENV)/installed-bench
 	$(BIN)/python -m benchmarks scale $(SCALE_ARGS)
@@ -169,9 +177,9 @@ bugs: $(VENV)/installed-test
 
 # Pins the image's dependencies to the newest versions that pyproject.toml allows.
 lock: $(VENV)/installed
-	$(BIN)/python -m pip install --quiet --editable '.[dev]'
+	$(INSTALL_HERE) '.[dev]'
 	$(BIN)/uv pip compile --quiet --upgrade --python-version 3.11 --python-platform linux --custom-compile-command 'make lock' \
 	  --extra etcd --extra s3 --output-file deploy/docker/requirements.lock pyproject.toml
 
 clean:
-	rm -rf $(VENV) build dist site *.egg-info .pytest_cache .mypy_cache .ruff_cache .hypothesis
+	rm -rf $(VENV) .venv-3.* build dist site *.egg-info .pytest_cache .mypy_cache .ruff_cache .hypothesis

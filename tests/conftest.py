@@ -14,14 +14,13 @@ from pathlib import Path
 import pytest
 from hypothesis import HealthCheck, settings
 
-pytest_plugins = ["tests.required_tools", "tests.tiers", "tests.timeouts"]
+pytest_plugins = ["tests.ci.recorder", "tests.required_tools", "tests.tiers", "tests.timeouts"]
 
 FOLDER = Path(__file__).parent
 # Shared fixtures and checks live outside the test files. Their failed assertions should show values too.
 pytest.register_assert_rewrite(*(f"tests.{package.parent.name}" for package in FOLDER.glob("*/__init__.py")))
 
-SHARED = ("upgrade/", "jepsen/test_bugs.py")
-"""Long, independent tests at the end of a run. All workers share them, so that no core is left idle."""
+from tests.ci.durations import DIVISIBLE  # noqa: E402 (after its package is registered)
 
 # By default, Hypothesis fails a test whose examples are slow to generate or run, which depends on the machine.
 settings.register_profile("kvstore", deadline=None, suppress_health_check=[HealthCheck.too_slow])
@@ -57,7 +56,7 @@ def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
         path = item.path.relative_to(FOLDER)
         if path.parts[0] == "compose":  # one at a time: they share the Docker engine
             item.add_marker(pytest.mark.xdist_group("compose"))
-        elif not path.as_posix().startswith(SHARED):
+        elif not item.nodeid.startswith(DIVISIBLE):
             item.add_marker(pytest.mark.xdist_group(path.as_posix()))
 
 
