@@ -90,6 +90,7 @@ async def test_value_limit(cluster, keyspace, limit):
         assert await kv.get("k") == LARGEST[:limit]
 
 
+@pytest.mark.slow
 def test_backup_and_export_keep_the_largest_value(cluster, ctl):
     ctl("keyspaces", "create", "source", "--kind", "etcd", "--history", "10m")  # the other kind's default
     with cluster.sync_client(keyspace="source") as kv:

@@ -164,7 +164,7 @@ FIELDS = st.fixed_dictionaries(
 )
 
 
-@pytest.mark.medium
+@pytest.mark.slow
 @settings(max_examples=300, deadline=None)
 @given(operations=st.lists(FIELDS, max_size=3), junk=st.binary(max_size=8), cut=st.integers(0, 60))
 def test_whatever_the_body_it_is_a_batch_or_refused(operations: list[Any], junk: bytes, cut: int) -> None:

@@ -161,6 +161,7 @@ def test_damaged_frames(frames: list[Any], operations: list[Any], queries: list[
     try_reads(damage(ops.encode(queries), edits))
 
 
+@pytest.mark.slow
 @settings(max_examples=200, deadline=None)
 @given(frames=requests, operations=mutations, queries=reads)
 def test_valid_frames_round_trip(frames: list[Any], operations: list[Any], queries: list[Any]) -> None:

@@ -13,6 +13,7 @@ LEAVES = st.none() | st.booleans() | st.integers(0, 2**63) | st.text(max_size=12
 DOCUMENTS = st.recursive(LEAVES, lambda inner: st.lists(inner) | st.dictionaries(st.text(max_size=3), inner))
 
 
+@pytest.mark.slow
 @settings(derandomize=True, max_examples=200, deadline=None)
 @given(DOCUMENTS)
 def test_the_pieces_make_up_the_document(document):

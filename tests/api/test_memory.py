@@ -126,7 +126,7 @@ async def test_pipelined_requests_that_wait_share_a_pool(start, count, size):
     await until(lambda: pool.used == 0)
 
 
-@pytest.mark.medium
+@pytest.mark.slow
 @pytest.mark.parametrize(("count", "size"), [(200, 100_000), (3_000, 1)])
 async def test_a_pipeline_beyond_the_pool_is_answered_in_full(start, count, size):
     memory = Memory(BUDGET_BYTES_MIN)

@@ -29,7 +29,7 @@ def enter(world, history):
     world.files = histories_in(world.store)[history]
 
 
-@pytest.mark.medium
+@pytest.mark.slow
 @pytest.mark.parametrize("restarts", [0, 1, 3])
 @in_virtual_time
 async def test_a_jump_forward_expires_nothing_until_the_retention_has_really_passed(world, restarts):

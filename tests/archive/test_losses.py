@@ -59,7 +59,7 @@ def check_listing(store, truth):
     return times
 
 
-@pytest.mark.medium
+@pytest.mark.slow
 @pytest.mark.parametrize("how", HARMS)
 @pytest.mark.parametrize("encrypted", [False, True])
 @in_virtual_time
@@ -90,7 +90,7 @@ async def test_no_loss_gives_a_wrong_restore_or_stays_unnamed(encrypted, how):
         assert newest == max(listed), name
 
 
-@pytest.mark.medium
+@pytest.mark.slow
 @pytest.mark.parametrize("restart", [False, True])
 @pytest.mark.parametrize("how", ["removed", "first byte"])
 @pytest.mark.parametrize("encrypted", [False, True])

@@ -336,7 +336,7 @@ def test_the_listed_ranges_of_a_recreated_keyspace_do_not_overlap(offline, made)
     assert (first["to"], second["from"]) == (format_ms(NOW_MS + 2 * STEP_MS - 1), at(2))
 
 
-@pytest.mark.medium
+@pytest.mark.slow
 @pytest.mark.parametrize("ending", ["resumed", "accepted"])
 def test_a_copy_of_an_unfinished_restore_is_not_taken_for_the_whole(made, monkeypatch, ending):
     made.keyspace("shop").add({b"k": b"1"})

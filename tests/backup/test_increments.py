@@ -128,6 +128,7 @@ class Model:
             await self.step()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", [0, *[pytest.param(seed, marks=pytest.mark.slow) for seed in (1, 2)]])
 async def test_a_base_and_its_increments_give_each_cut(seed):
     async with LocalCluster(1) as cluster, following(cluster) as follower:
@@ -168,6 +169,7 @@ async def test_a_key_in_a_cut_never_has_a_lease_that_the_cut_lacks(monkeypatch):
         assert {keys[b"~"][3]} == leases == {granted.result()}
 
 
+@pytest.mark.slow
 async def test_the_idle_check_sees_every_kind_of_change_and_wakes_no_shard():
     async with LocalCluster(3) as cluster, following(cluster) as follower:
         kv = follower.kv

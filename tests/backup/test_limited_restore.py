@@ -30,6 +30,7 @@ def ctl(tmp_path, monkeypatch):
         yield ctl
 
 
+@pytest.mark.slow
 def test_leased_keys_are_restored_under_a_rate_limit(ctl, monkeypatch):
     monkeypatch.setattr(restore_upload, "STUCK_SECONDS", 10.0)
     ctl("keyspaces", "set", "copy", "--rate-limit", "30")

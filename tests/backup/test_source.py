@@ -55,6 +55,7 @@ async def opened(cluster: LocalCluster, name: str) -> ShardBackup:
     return sources[0]
 
 
+@pytest.mark.slow
 async def test_a_follower_gives_what_was_acknowledged_a_moment_ago() -> None:
     async with LocalCluster(3, flush_interval_ms=NEVER_MS) as cluster, cluster.client() as client:
         expected: list[bytes] = []

@@ -53,6 +53,7 @@ def test_standard_input_and_output_and_ranges(ctl: Kvctl) -> None:
     assert ctl("export", "--start", "b", "-").stderr.startswith("exported 1 key in ")
 
 
+@pytest.mark.slow
 def test_a_large_value_makes_a_frame_of_its_own(ctl: Kvctl) -> None:
     lines = b"".join(encode_line(b"big%d" % number, b"x" * 1_000_000) for number in range(10))
     assert ctl.json("import", "-", stdin=lines)["imported"] == 10
@@ -193,6 +194,7 @@ async def test_answers_are_taken_while_a_pipe_is_quiet() -> None:
     assert run.keys == 3_000
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("named", [False, True])
 def test_ctrl_c_ends_an_import_from_a_quiet_pipe(cluster: ThreadedCluster, ctl: Kvctl, named: bool) -> None:
     command = [

@@ -103,7 +103,7 @@ def test_missing_objects_exit_with_not_found(ctl: Kvctl) -> None:
         assert ctl.error(*arguments, exit_code=3).startswith("kvctl: NOT_FOUND: ")
 
 
-@pytest.mark.medium
+@pytest.mark.slow
 def test_nodes_come_and_go_and_three_replicas_are_kept() -> None:
     """A removed node's replicas move to other nodes, and a manually removed replica is restored."""
     with three_nodes() as cluster:
@@ -257,7 +257,7 @@ def test_split_at_a_key_and_in_the_middle() -> None:
         assert "specify a SHARD" in ctl("shards", "split", exit_code=None).stderr
 
 
-@pytest.mark.medium
+@pytest.mark.slow
 def test_a_key_that_is_no_text_means_the_same_to_every_command() -> None:
     """Commands accept a binary key in the notation that `kvctl shards` prints, so a shard bound can be pasted."""
     key = "@base64:AP8="

@@ -287,7 +287,7 @@ def unused() -> Iterator[Kvctl]:
         yield Kvctl(endpoints_of(cluster))
 
 
-@pytest.mark.medium
+@pytest.mark.slow
 def test_a_real_cluster_is_well_and_explained(unused: Kvctl) -> None:
     ctl = unused
     ctl("put", "a/1", "x")
@@ -318,7 +318,7 @@ def test_a_real_cluster_in_top(ctl: Kvctl) -> None:
     assert {shard["state"] for shard in document["shards"]} == {"well"}
 
 
-@pytest.mark.medium
+@pytest.mark.slow
 def test_a_killed_node_is_found_and_its_return_too() -> None:
     with three_nodes() as cluster:
         ctl = Kvctl(endpoints_of(cluster))

@@ -94,6 +94,7 @@ async def counts_of(kv):
     return [one.what for one in diagnose(gathered)]
 
 
+@pytest.mark.slow
 @simulated
 async def test_paused_and_limited_runs_are_counted_however_many_others_exist(cluster, kv, runs):
     @step(rate_limit=(1, 3600))
@@ -124,6 +125,7 @@ async def test_paused_and_limited_runs_are_counted_however_many_others_exist(clu
         assert await counts_of(kv) == []
 
 
+@pytest.mark.slow
 @simulated
 async def test_the_count_stays_exact_beside_an_older_release(cluster, kv, runs):
     async def pause_as_0_4(run_id):

@@ -135,6 +135,7 @@ def test_rest_pages(any_kind):
     assert sorted((one["key"], one["previous"]["value"]) for one in changes[1:]) == list(USERS.items())
 
 
+@pytest.mark.slow
 def test_a_time_that_cannot_be_read_gets_no_data(mistake, tmp_path):
     oldest = mistake.get("history", "limit=1")["oldest"]
     future = now() + timedelta(minutes=1)

@@ -90,6 +90,7 @@ def closed_pipe() -> Iterator[int]:
     os.close(writing)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("command", "code"), [("get a", 1), ("ttl a", 1), ("queue stats q", 1), ("incr a", 5), ("ttl a 1h", 5)]
 )

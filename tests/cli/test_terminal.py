@@ -5,12 +5,15 @@ from __future__ import annotations
 import re
 from pathlib import Path
 
+import pytest
+
 from tests.cli.conftest import Kvctl
 from tests.cli.terminal import CTRL_C, Terminal
 
 OTHER_SCREEN, BACK, CURSOR = "\x1b[?1049h", "\x1b[?1049l", "\x1b[?25h"
 
 
+@pytest.mark.slow
 def test_top_is_redrawn_each_second_until_ctrl_c(ctl: Kvctl) -> None:
     with Terminal(ctl.endpoints, "top") as terminal:
         terminal.until(lambda text: len(set(re.findall(r"\d\d:\d\d:\d\d from n\d", text))) >= 3)

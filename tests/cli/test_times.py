@@ -52,7 +52,7 @@ def test_an_unclear_time_is_refused(text, message):
         parse_time(text, NOW)
 
 
-@pytest.mark.medium
+@pytest.mark.slow
 def test_damaged_text_is_refused_or_names_its_zone():
     rng, accepted = random.Random(1), 0
     for _ in range(20_000):

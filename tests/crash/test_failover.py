@@ -21,6 +21,7 @@ WAIT_SECONDS = 30
 ELECTION_MS = 120_000
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kills", [1, pytest.param(4, marks=pytest.mark.slow)])
 async def test_writes_continue_soon_after_the_leader_was_killed(tmp_path: Path, kills: int) -> None:
     """Closed connections trigger the election."""

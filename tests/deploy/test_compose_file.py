@@ -89,6 +89,7 @@ def test_an_overlay_prints_the_commands_of_the_manual(overlay, page):
     assert f"export COMPOSE_FILE=docker-compose.yml:deploy/compose.{overlay}.yml" in comments
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("command", generations(), ids=" ".join)
 @pytest.mark.parametrize("secure", [False, True])
 def test_the_follower_is_a_confined_client_with_a_volume_of_its_own(command, secure):

@@ -83,6 +83,7 @@ def test_bursts_are_not_a_backlog(pattern, expected):
     assert set(found[50:]) == {expected}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("node", ["n1", "n2", "n3"])
 def test_a_backlog_on_any_node_delays_expiry_at_the_leader(etcd_cluster, monkeypatch, node):
     holds = []

@@ -151,7 +151,7 @@ async def test_each_incarnation_of_a_peer_is_asked_for_its_urls_once():
     assert (await urls.of(""))["new"] == ["second"]
 
 
-@pytest.mark.medium
+@pytest.mark.slow
 def test_the_extra_is_not_imported_unless_used():
     code = "import sys, kvstore.testing, kvstore.cli.server.dev; print({'ngh2', 'google.protobuf'} & set(sys.modules))"
     assert subprocess.check_output([sys.executable, "-c", code]) == b"set()\n"

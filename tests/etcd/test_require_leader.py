@@ -38,6 +38,7 @@ def test_both_protocols_refuse_only_requests_that_require_a_leader(etcd_cluster,
         assert strict.call("Range", key=prefix).count == 1
 
 
+@pytest.mark.slow
 def test_isolated_replicas_soon_know_no_leader(monkeypatch):
     make = Node._make_router
     monkeypatch.setattr(Node, "_make_router", lambda node, *rest: vars(node).setdefault("router", make(node, *rest)))
@@ -61,6 +62,7 @@ def test_isolated_replicas_soon_know_no_leader(monkeypatch):
     run(scenario, nodes=3)
 
 
+@pytest.mark.slow
 def test_a_replica_that_is_cut_off_has_a_leader_while_it_can_forward(monkeypatch):
     make = Node._make_router
     monkeypatch.setattr(Node, "_make_router", lambda node, *rest: vars(node).setdefault("router", make(node, *rest)))

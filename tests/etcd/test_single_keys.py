@@ -64,7 +64,7 @@ class ShortRequests(RandomRequests):
         }
 
 
-@pytest.mark.medium
+@pytest.mark.slow
 def test_short_transactions_get_the_responses_of_the_general_code(monkeypatch):
     def responses():
         seen = []

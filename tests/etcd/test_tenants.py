@@ -34,6 +34,7 @@ def connect(cluster):
         yield connect
 
 
+@pytest.mark.slow
 def test_every_rpc_needs_a_grant_on_the_keyspace(cluster, connect):
     private = [method for method in all_methods() if not method.public]
     assert len(private) == 26

@@ -143,6 +143,7 @@ def test_nothing_comes_between_fragments(compact):
     run(scenario, nodes=1)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("watched", [False, True])
 def test_a_compaction_keeps_the_revision_for_a_while_if_watches_are_open(watched):
     async def scenario(world):

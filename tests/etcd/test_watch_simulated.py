@@ -18,6 +18,7 @@ from tests.service.watch_world import run
 _expose_services = simulated._expose_services
 
 
+@pytest.mark.slow
 def test_watches_on_every_node_outlive_leader_changes_moves_and_partitions(monkeypatch):
     monkeypatch.setattr(deltas, "FRAME_BYTES_MAX", 500)  # a native watch would get a revision in parts
 

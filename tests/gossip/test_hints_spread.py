@@ -8,6 +8,8 @@ from __future__ import annotations
 
 import random
 
+import pytest
+
 from kvstore.gossip.authentication import PAYLOAD_BYTES_MAX
 from kvstore.gossip.driver import PIGGYBACK_PACKET_BYTES, PIGGYBACK_PACKETS_MAX
 from kvstore.gossip.hint import Hint
@@ -89,6 +91,7 @@ def settled(*, seed: int, count: int, shards: int, loss: float = 0.0) -> HintWor
     return world
 
 
+@pytest.mark.slow
 def test_one_election_is_known_to_all_within_a_second() -> None:
     for loss, seconds_max in ((0.0, 0.5), (0.2, 2.0)):
         world = settled(seed=1, count=20, shards=200, loss=loss)

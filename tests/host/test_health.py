@@ -84,6 +84,7 @@ async def give_all(world: World, to: SimNode) -> None:
     await world.until(lambda: len(led_by(to)) == len(to.host.core.replicas))
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("little_memory")
 @pytest.mark.parametrize("seconds", [HANGS_SECONDS, 3.0])
 def test_a_leader_whose_disk_is_slow_hands_over_and_may_lead_again(seconds: float) -> None:

@@ -507,6 +507,7 @@ async def test_lease_reads_end_with_the_lease_however_long_it_sleeps() -> None:
 # -- bounds
 
 
+@pytest.mark.slow
 def test_campaigns_are_bounded_and_every_group_has_a_leader_soon(monkeypatch: pytest.MonkeyPatch) -> None:
     """102 groups lose their leader at once, and a node may start only 4 campaigns every 10 ms."""
     monkeypatch.setattr(campaigns, "CAMPAIGNS_PER_STEP", 4)
@@ -542,6 +543,7 @@ def test_campaigns_are_bounded_and_every_group_has_a_leader_soon(monkeypatch: py
     body()
 
 
+@pytest.mark.slow
 @simulated
 async def test_no_group_campaigns_without_a_reachable_quorum() -> None:
     """Once a quorum is reachable again, all groups campaign in turn."""
@@ -589,6 +591,7 @@ def test_few_campaigns_at_a_time_are_enough(patch: int, monkeypatch: pytest.Monk
     body()
 
 
+@pytest.mark.slow
 def test_promises_to_a_silent_leader_run_out_while_campaigns_wait_for_their_turn(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
@@ -615,6 +618,7 @@ def test_promises_to_a_silent_leader_run_out_while_campaigns_wait_for_their_turn
     body()
 
 
+@pytest.mark.slow
 @simulated
 async def test_a_cluster_of_many_groups_starts_and_sleeps() -> None:
     async with World(more=150) as world:

@@ -554,7 +554,7 @@ async def test_follower_that_was_away_for_long_gets_a_snapshot(monkeypatch: pyte
         assert isinstance(await leader.put(b"more", b"v"), Results)
 
 
-@pytest.mark.medium
+@pytest.mark.slow
 @pytest.mark.parametrize("breaks_off", [False, True])
 def test_a_replica_that_is_removed_under_a_snapshot_goes_behind_it(
     breaks_off: bool, monkeypatch: pytest.MonkeyPatch

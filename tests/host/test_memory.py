@@ -4,6 +4,8 @@ import asyncio
 import gc
 import sys
 
+import pytest
+
 from kvstore.base.errors import Code, Overloaded
 from kvstore.base.limits import MIB
 from kvstore.base.memory import BUDGET_BYTES_MIN
@@ -29,6 +31,7 @@ def stall_flushes(node):
     return resume
 
 
+@pytest.mark.slow
 @simulated
 async def test_a_follower_stops_applying_but_still_stores_entries():
     async with World(memory_bytes=BUDGET_BYTES_MIN) as world:

@@ -51,6 +51,7 @@ def findings(node):
     return [(one.file, one.shard, one.repair) for one in node.environment.disk_health.findings]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("role", ["leader", "follower"])
 @simulated
 async def test_a_cold_record_that_vanishes_is_restored_without_an_election(role):
@@ -78,6 +79,7 @@ async def share_a_value(world, node):
     return [key for key in node.disk.state_env.current.keys if key.startswith((COUNTS, VALUE))]
 
 
+@pytest.mark.slow
 @simulated
 async def test_a_damaged_shared_value_has_its_shard_rebuilt():
     async with scrubbed() as (world, _):
@@ -101,6 +103,7 @@ async def test_a_damaged_count_is_corrected_without_a_rebuild():
         assert node.environment.metrics.damaged_records == 1
 
 
+@pytest.mark.slow
 @simulated
 async def test_a_sole_voter_reports_its_damage_and_keeps_serving():
     async with scrubbed(nodes=1) as (world, _):

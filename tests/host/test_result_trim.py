@@ -33,6 +33,7 @@ def test_small_shards_leave_their_room_to_large_ones(sizes, part):
     assert _equal_part(sizes, 10) == part
 
 
+@pytest.mark.slow
 @simulated
 async def test_the_oldest_results_go_first_and_recent_ones_stay():
     async with World() as world:
@@ -65,6 +66,7 @@ async def test_a_large_result_shrinks_soon_and_evicts_nothing():
         assert (NOT_KEPT.code, NOT_KEPT.definite) == (Code.SESSION_EXPIRED, False)
 
 
+@pytest.mark.slow
 @simulated
 async def test_an_idle_shard_gives_up_its_expired_results():
     async with World(more=1) as world:

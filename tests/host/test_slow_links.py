@@ -26,6 +26,7 @@ def hold_up_messages(world, nodes):
     return stack
 
 
+@pytest.mark.slow
 @simulated
 async def test_a_leader_stays_and_confirms_no_read_while_its_messages_are_delayed():
     async with World(election_ms=1_000) as world:

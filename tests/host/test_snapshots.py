@@ -54,6 +54,7 @@ async def test_a_sender_that_was_rebuilt_and_leads_again_hears_of_the_stream_tha
         await world.until(lambda: newcomer.replica.raw.applied == leader.replica.raw.commit)
 
 
+@pytest.mark.slow
 @simulated
 async def test_the_replica_of_a_large_shard_catches_up_under_steady_writes(monkeypatch: pytest.MonkeyPatch) -> None:
     """The leader retains its log while it sends the 2 MB snapshot and while the receiver catches up.

@@ -109,6 +109,7 @@ async def test_long_keys_need_the_keyspace_option() -> None:
         await assert_expiry(world, await timed(leader, 1, bytes(4_096)), bytes(4_096))
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("timers")
 @simulated
 async def test_a_hibernating_shard_expires_and_compacts_and_then_costs_nothing() -> None:
@@ -279,6 +280,7 @@ async def test_a_mass_expiry_waits_for_room_in_the_memory_tables(monkeypatch: py
         assert not leader.replica.countdown.queue
 
 
+@pytest.mark.slow
 @simulated
 async def test_large_values_expire_a_step_per_tick_and_are_flushed_early() -> None:
     async with World(flush_interval_ms=1_000) as world:

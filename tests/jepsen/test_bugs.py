@@ -96,7 +96,7 @@ def test_the_command_reports_what_was_found_and_what_was_not(monkeypatch: pytest
     assert msgspec.json.decode(bad.output.splitlines()[-1])["valid"] is False
 
 
-@pytest.mark.medium
+@pytest.mark.slow
 def test_only_stale_seeds_are_searched_for_again(monkeypatch: pytest.MonkeyPatch) -> None:
     name = "previous-term-not-checked"
     found = search(name, range(1, MORE_SEEDS), jobs=1, pool=None).found
@@ -107,7 +107,7 @@ def test_only_stale_seeds_are_searched_for_again(monkeypatch: pytest.MonkeyPatch
         assert (name in done.output) is searches
 
 
-@pytest.mark.medium
+@pytest.mark.slow
 def test_a_parallel_search_finds_the_same_seed() -> None:
     name, seeds = "old-term-counted", range(1, MORE_SEEDS)
     with pool(1) as workers:

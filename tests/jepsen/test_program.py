@@ -31,6 +31,7 @@ def failure_of(program, **options) -> jepsen.SimulationFailed:
     return caught.value
 
 
+@pytest.mark.slow
 def test_skips_keep_deadlines_in_order_and_held_leases_alive() -> None:
     async def program(cluster):
         await cluster.split("m")

@@ -114,6 +114,7 @@ def test_a_majority_serves_beside_a_node_that_stays_down(tmp_path: Path) -> None
     assert (tmp_path / "out" / "progress.html").exists()
 
 
+@pytest.mark.slow
 def test_a_folder_with_an_old_run_is_not_used_again(tmp_path: Path) -> None:
     (tmp_path / "register.jsonl").write_text("old")
     done = run("--time", "1", "--out", str(tmp_path))
@@ -121,6 +122,7 @@ def test_a_folder_with_an_old_run_is_not_used_again(tmp_path: Path) -> None:
     assert "is not empty" in done.stderr
 
 
+@pytest.mark.slow
 def test_the_remaining_faults_of_an_earlier_run_are_read_from_its_folder(tmp_path: Path) -> None:
     done = run("--time", "1", "--after", str(tmp_path), "--out", str(tmp_path / "out"))
     assert done.returncode == 2
@@ -130,6 +132,7 @@ def test_the_remaining_faults_of_an_earlier_run_are_read_from_its_folder(tmp_pat
     assert run_command._left_by(tmp_path) == ["kill", "merge"]
 
 
+@pytest.mark.slow
 def test_unknown_names_are_reported_with_the_known_ones() -> None:
     done = run("--workload", "registr")
     assert done.returncode == 2

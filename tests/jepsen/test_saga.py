@@ -70,6 +70,7 @@ async def orders_under_faults(cluster):
         return await orders.violations() + verdict.violations
 
 
+@pytest.mark.slow
 def test_every_effect_happens_once():
     (result,) = jepsen.simulate(orders_under_faults, seeds=[1], faults=False)
     assert result.value == []
@@ -107,6 +108,7 @@ def test_trace_check(lines, kinds):
     assert [one.partition(":")[0] for one in trace.check(lines.split(", ")).violations] == kinds
 
 
+@pytest.mark.slow
 async def test_example(capsys):
     await saga.main()
     assert capsys.readouterr().out.split("\n\n") == [

@@ -26,6 +26,7 @@ from tests.jepsen.simulations import flushed, in_cluster, result_of, run_briefly
 QUIET = {"fault_seconds": 1.0, "rate": 5.0, "shards": 2}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", catalogue.permanent("sim"))
 def test_a_permanent_fault_lasts_and_touches_only_its_node(name):
     async def body(cluster, attack):

@@ -22,6 +22,7 @@ from kvstore.state.sessions import Sessions
 from tests.jepsen.simulations import in_cluster, run_briefly
 
 
+@pytest.mark.slow
 def test_most_commits_span_shards(monkeypatch: pytest.MonkeyPatch) -> None:
     applied: Counter[type] = Counter()
 
@@ -42,6 +43,7 @@ def test_an_uncollected_commit_record_fails_the_run(monkeypatch: pytest.MonkeyPa
     assert "a commit record remains" in result.problems[0]
 
 
+@pytest.mark.slow
 def test_a_lease_is_a_leftover_until_it_expires() -> None:
     async def body(cluster: SimCluster, _: Attack) -> None:
         async with cluster.client(random.Random(1), timeout=20.0) as client:

@@ -81,7 +81,7 @@ def test_invalid_history(violation: str, steps: Steps) -> None:
     assert violation in complaint.text
 
 
-@pytest.mark.medium
+@pytest.mark.slow
 def test_a_healthy_cluster_expires_keys_within_a_second() -> None:
     options = dataclasses.replace(swarm.draw(1, ("ttl",), ()), fault_seconds=4.0, rate=60.0, loss=0.0, nodes=3)
     result = run_plan(plan.draw(options, SIMULATED, {}))

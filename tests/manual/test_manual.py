@@ -124,7 +124,7 @@ def test_the_site_builds_without_a_warning_and_loads_nothing_from_elsewhere() ->
         assert not [one for one in loaded if urlsplit(one).netloc], page.name
 
 
-@pytest.mark.medium
+@pytest.mark.slow
 @pytest.mark.parametrize(("link", "exit_code"), [("index.md#top", 0), ("index.md#gone", 1), ("gone.md", 1)])
 def test_a_broken_link_fails_the_build(tmp_path, capsys, link, exit_code) -> None:
     (tmp_path / "pages").mkdir()

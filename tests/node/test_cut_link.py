@@ -49,6 +49,7 @@ def etcd_client_of(nodes, name):
     return EtcdClient(access, seconds=8)
 
 
+@pytest.mark.slow
 @ends
 @simulated_nodes(joining=1)
 async def test_watches_locks_and_transactions(nodes, end):
@@ -71,6 +72,7 @@ async def test_watches_locks_and_transactions(nodes, end):
         assert not held.lost
 
 
+@pytest.mark.slow
 @ends
 @simulated_nodes(joining=1, etcd_keyspaces=["etcd"])
 async def test_etcd_watches_leases_and_transactions(nodes, monkeypatch, end):
@@ -96,6 +98,7 @@ async def test_etcd_watches_leases_and_transactions(nodes, monkeypatch, end):
     await asyncio.wait(watching)
 
 
+@pytest.mark.slow
 @ends
 @pytest.mark.parametrize("shard", [META_SHARD, DEFAULT_SHARD])
 @simulated_nodes(joining=3)

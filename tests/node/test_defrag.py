@@ -73,6 +73,7 @@ async def test_deleting_keys_ends_disk_full(monkeypatch: pytest.MonkeyPatch, cop
         assert (lmdb_bytes(node.config.data) < min(before, capacity)) is copy_fits
 
 
+@pytest.mark.slow
 async def test_a_follower_first_applies_the_delete_that_it_has_logged(monkeypatch: pytest.MonkeyPatch) -> None:
     async with LocalCluster(3, flush_interval_ms=50) as cluster, cluster.client() as client:
         await replicated(cluster)
@@ -175,6 +176,7 @@ async def test_a_filling_disk_is_defragmented_only_when_that_pays(monkeypatch: p
         assert runs(cluster) == [1]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("full", [False, True])
 async def test_nodes_take_turns(monkeypatch: pytest.MonkeyPatch, full: bool) -> None:
     disks = Disks(monkeypatch)
@@ -185,6 +187,7 @@ async def test_nodes_take_turns(monkeypatch: pytest.MonkeyPatch, full: bool) -> 
         assert disks.copying_max == 1 and all(runs(cluster))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("obstacle", ["a peer is down", "a peer is stalled", "it is turned off"])
 async def test_only_a_full_disk_is_defragmented_if(monkeypatch: pytest.MonkeyPatch, obstacle: str) -> None:
     disks = Disks(monkeypatch)
@@ -325,6 +328,7 @@ async def test_can_stop_does_not_count_on_a_defragmenting_node() -> None:
             await cluster.until(partial(can_stop, "n3"))
 
 
+@pytest.mark.slow
 async def test_kvctl_defrag() -> None:
     async with LocalCluster(3, flush_interval_ms=50) as cluster, cluster.client() as client:
         await cluster.until(lambda: all_know(cluster, 3))

@@ -162,6 +162,7 @@ async def test_a_death_counts_only_while_gossip_reports_it_and_no_link_is_up(
         assert gone == [member.node]
 
 
+@pytest.mark.slow
 async def test_the_secret_is_changed_under_load_without_losing_a_member() -> None:
     """Follows docs/security.md. After each step, one node is restarted and must be able to rejoin."""
     async with LocalCluster(nodes=3, cluster_secrets=(OLD,), **QUICK) as cluster, cluster.client() as kv:

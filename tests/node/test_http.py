@@ -185,6 +185,7 @@ def _samples(text: str) -> Iterator[tuple[str, float]]:
             yield name, float(number)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("mode", ["index", "lease"])
 async def test_reads_are_right_in_both_modes_across_a_leader_kill(mode: str) -> None:
     async with running(read_mode=mode) as (cluster, _), cluster.client() as kv:

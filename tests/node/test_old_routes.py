@@ -91,7 +91,7 @@ async def refusals(cluster: LocalCluster, shard: int, *, keyspace: int) -> list[
     return refused
 
 
-@pytest.mark.medium
+@pytest.mark.slow
 async def test_old_routes_cost_one_refusal_each() -> None:
     async with LocalCluster(nodes=3) as cluster:
         await cluster.until(lambda: agreed(cluster))

@@ -15,6 +15,7 @@ from kvstore.testing import LocalCluster
 from tests.node.restart_load import Load
 
 
+@pytest.mark.slow
 async def test_rolling_restart_shows_clients_no_error(cluster: LocalCluster) -> None:
     """As on SIGTERM, each node transfers its leaderships before it stops."""
     async with cluster.client() as kv:
@@ -29,6 +30,7 @@ async def test_rolling_restart_shows_clients_no_error(cluster: LocalCluster) -> 
         await load.check()
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("no_drain_timeout")
 async def test_a_node_that_stops_answers_rest_before_its_groups_end(cluster: LocalCluster) -> None:
     """Callers use keep-alive connections to every node. No request is left to run into its deadline."""

@@ -18,6 +18,7 @@ from kvstore.testing.polling import until
 from tests.node.simulated import HOUR_MS, simulated_nodes
 
 
+@pytest.mark.slow
 @simulated_nodes()
 async def test_a_node_whose_state_file_stalls_gives_way(nodes):
     sick = nodes.leader()
@@ -48,6 +49,7 @@ async def test_nothing_moves_if_every_state_file_stalls(nodes):
     assert nodes[leader].host.core.replicas[DEFAULT_SHARD].raw.term == term
 
 
+@pytest.mark.slow
 @simulated_nodes()
 async def test_leaders_move_to_the_node_that_reaches_both_ends_of_a_cut_link(nodes):
     await nodes.create("second", "n1")
@@ -67,6 +69,7 @@ async def test_leaders_move_to_the_node_that_reaches_both_ends_of_a_cut_link(nod
     await until(lambda: nodes.led_by(one) or nodes.led_by(other), seconds=20)
 
 
+@pytest.mark.slow
 @simulated_nodes()
 async def test_a_transfer_is_refused_exactly_if_its_target_would_undo_it(nodes):
     async def transfer(name):
@@ -102,6 +105,7 @@ async def test_a_transfer_is_refused_exactly_if_its_target_would_undo_it(nodes):
     await transfer(sick)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("trouble", ["does not answer", "is still catching up"])
 @simulated_nodes()
 async def test_a_transfer_to_a_node_that_cannot_take_over_stops_no_write(nodes, trouble):
@@ -162,6 +166,7 @@ async def test_competing_transfers_both_finish(nodes):
         assert [done["leader"] for done in await asyncio.gather(*transfers)] == nodes.but(leader)
 
 
+@pytest.mark.slow
 @simulated_nodes(joining=1)
 async def test_a_node_that_shares_no_group_with_the_leader_reaches_it_through_a_replica(nodes):
     (outsider,) = nodes.but(*nodes.holders())
@@ -243,6 +248,7 @@ async def pause_leader(nodes, seconds):
     await asyncio.sleep(1)
 
 
+@pytest.mark.slow
 @simulated_nodes()
 async def test_a_busy_leader_gets_the_whole_election_timeout(nodes):
     before = terms(nodes)
@@ -273,6 +279,7 @@ def slow_down_gradually(nodes, seconds, is_slow):
     nodes.delay_output(lambda name: min(seconds, (now() - began) / 2) if is_slow(name) else 0)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seconds", [0.6, 3])
 @simulated_nodes()
 async def test_a_leader_whose_output_is_slow_gives_way(nodes, seconds):
@@ -290,6 +297,7 @@ async def test_a_leader_whose_output_is_slow_gives_way(nodes, seconds):
     await until(lambda: nodes.health(sick)["state"] == "healthy", seconds=80)
 
 
+@pytest.mark.slow
 @simulated_nodes()
 async def test_nothing_moves_if_all_links_are_slow(nodes):
     before = terms(nodes)
@@ -300,6 +308,7 @@ async def test_nothing_moves_if_all_links_are_slow(nodes):
     assert terms(nodes) == before
 
 
+@pytest.mark.slow
 @simulated_nodes()
 async def test_each_node_is_tried_once_if_any_leader_fills_its_links(nodes):
     await nodes.on("n1", lambda node: node.admin.placement.set_settings({"rebalance": False}))
@@ -327,6 +336,7 @@ async def test_an_isolated_node_reports_it_until_it_hears_a_peer(nodes):
     await until(lambda: not nodes.ailments("n1"), seconds=10)
 
 
+@pytest.mark.slow
 @simulated_nodes()
 async def test_a_dead_node_makes_no_other_unhealthy(nodes):
     nodes.cluster.pause("n3")
@@ -388,6 +398,7 @@ async def test_a_graceful_restart_is_no_drop_out(nodes):
         assert nodes.health("n3")["state"] == "healthy"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("offset_ms", [8 * HOUR_MS, -8 * HOUR_MS])
 @simulated_nodes()
 async def test_the_store_keeps_the_time_of_most_clocks(nodes, offset_ms):
@@ -426,6 +437,7 @@ async def test_replicas_leave_a_full_disk_and_stay_away(nodes):
     await nodes.put(full)
 
 
+@pytest.mark.slow
 @simulated_nodes(joining=2)
 async def test_a_node_is_not_ready_while_a_route_names_a_dead_leader(nodes):
     await nodes.create("second", "n1")
@@ -451,6 +463,7 @@ async def test_can_stop_knows_of_a_failure_at_once(nodes, fault):
     assert not await nodes.can_stop(other)
 
 
+@pytest.mark.slow
 @simulated_nodes()
 async def test_a_restarted_node_counts_only_once_it_has_caught_up(nodes, monkeypatch):
     leader, on_messages = nodes.leader(), HostDriver.on_messages
@@ -477,6 +490,7 @@ async def test_a_restarted_node_counts_only_once_it_has_caught_up(nodes, monkeyp
     assert await nodes.can_stop(other)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("unreported", ["shard", "node"])
 @simulated_nodes()
 async def test_a_new_driver_decides_nothing_about_a_shard_that_it_has_not_heard_of(nodes, monkeypatch, unreported):

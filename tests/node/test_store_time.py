@@ -9,6 +9,7 @@ from tests.node.clocks import about, reported, restart, set_clocks
 from tests.node.simulated import HOUR_MS, simulated_nodes
 
 
+@pytest.mark.slow
 @simulated_nodes()
 async def test_the_offset_shrinks_as_doctor_predicts(nodes):
     await nodes.put("n1")
@@ -24,6 +25,7 @@ async def test_the_offset_shrinks_as_doctor_predicts(nodes):
         assert reported(nodes) == about(max(0, 10 - passed / 2), 0)
 
 
+@pytest.mark.slow
 @simulated_nodes()
 async def test_a_time_that_is_ahead_is_reported_by_each_new_leader_without_a_write(nodes):
     set_clocks(nodes, 8 * HOUR_MS)

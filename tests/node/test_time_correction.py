@@ -115,7 +115,7 @@ async def test_a_node_that_was_down_catches_up(nodes):
     assert (await rest(nodes, "GET", "/v1/time", name="n3"))[1]["right"]
 
 
-@pytest.mark.medium
+@pytest.mark.slow
 @simulated_nodes()
 async def test_nothing_is_corrected_while_clocks_disagree_or_a_member_is_older(nodes):
     await run_with_wrong_clocks(nodes, 8 * HOUR_MS)

@@ -221,6 +221,7 @@ async def running(world: World):  # type: ignore[no-untyped-def]
         assert not node.fatal, node.fatal
 
 
+@pytest.mark.slow
 @simulated
 async def test_a_node_that_joins_gets_its_share() -> None:
     async with World(nodes=3, spare=1, more=MORE) as world, running(world) as cluster:
@@ -239,6 +240,7 @@ async def test_a_node_that_joins_gets_its_share() -> None:
         assert cluster.driver.counts()["done"] == moved, "it came to rest"
 
 
+@pytest.mark.slow
 @simulated
 async def test_a_drained_node_is_empty_and_a_dead_one_replaced() -> None:
     async with World(nodes=3, spare=2, more=MORE) as world, running(world) as cluster:

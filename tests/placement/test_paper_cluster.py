@@ -14,6 +14,7 @@ from tests.placement.paper_cluster import RULES, PaperCluster, measure, scenario
 SMOOTHING = 1 / 16
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(3))
 def test_nodes_that_join_are_filled_with_few_moves(seed: int) -> None:
     cluster = uniform_cluster(18, 600, random.Random(seed))

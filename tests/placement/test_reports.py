@@ -96,7 +96,7 @@ async def test_replicas_without_a_leader_are_reported_by_their_nodes() -> None:
         await world.until(lambda: reporter(last).collect(1.0).leaderless == (META_SHARD, SHARD))
 
 
-@pytest.mark.medium
+@pytest.mark.slow
 @simulated
 async def test_sizes_and_loads() -> None:
     """The reported load converges to the request rate, and decays to zero when requests stop."""

@@ -121,6 +121,7 @@ def replay(*arguments: str) -> subprocess.CompletedProcess[str]:
     return subprocess.run(command, cwd=ROOT, capture_output=True, text=True, check=False, timeout=120)
 
 
+@pytest.mark.slow
 def test_a_failing_seed_reports_how_to_replay_it() -> None:
     found = replay("--seeds", "1..25", "--jobs", "1", "--profile", "elections", "--mutation", "two-votes")
     assert found.returncode == EXIT_SAFETY

@@ -328,6 +328,7 @@ async def test_a_handler_that_exceeds_its_timeout_fails_and_is_counted(cluster, 
     assert (outcomes, sample(registry, "timeouts_total"), sample(registry, "slots")) == ([2, 1, 1, 0], 2, 0)
 
 
+@pytest.mark.slow
 @simulated
 async def test_a_handler_that_ignores_its_cancellation_is_reported(cluster, kv):
     async def handle(message):
@@ -508,6 +509,7 @@ def test_a_future_that_a_handler_returns_decides_its_message(plain):
         assert "no such order" in queue.dead_letters()[0].error
 
 
+@pytest.mark.slow
 @simulated
 async def test_a_message_that_stays_claimed_at_shutdown_is_reported(cluster, kv):
     async def handle(message):

@@ -141,6 +141,7 @@ async def test_corrupt_replicas_are_rebuilt_from_an_intact_one(corrupt: list[int
         assert repairs == [["rebuilt"] if number in corrupt else [] for number in range(3)]
 
 
+@pytest.mark.slow
 @simulated
 async def test_no_data_is_dropped_while_every_replica_is_corrupt() -> None:
     """Each holds the only good copies of the others' damaged records."""

@@ -103,6 +103,7 @@ def test_key_churn_in_another_shard_does_not_grow_a_lease(monkeypatch):
     run(scenario, nodes=1)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(2))
 def test_no_key_survives_a_revocation_that_races_with_writers_and_a_crash(seed):
     async def scenario(world):

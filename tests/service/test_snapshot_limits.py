@@ -13,6 +13,7 @@ from kvstore.state import pins
 from tests.service.watch_world import run
 
 
+@pytest.mark.slow
 def test_an_open_snapshot_survives_a_quorum_outage_longer_than_its_ttl():
     async def scenario(world):
         kv, cluster = world.kv, world.cluster

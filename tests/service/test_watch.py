@@ -15,6 +15,7 @@ from kvstore.wire import stream
 from tests.service.watch_world import run
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("seed", "history"), [(0, 600), (1, 0)])
 def test_splits_merges_and_leader_changes_lose_and_repeat_nothing(seed, history):
     async def scenario(world):
@@ -175,6 +176,7 @@ def test_a_watched_shard_hibernates(monkeypatch):
     run(scenario, nodes=3)
 
 
+@pytest.mark.slow
 def test_a_new_watch_of_a_busy_shard_needs_no_catching_up(monkeypatch):
     async def slow_read(*arguments, read=Source.revision):
         revision = await read(*arguments)

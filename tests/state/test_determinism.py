@@ -25,7 +25,7 @@ def replica(seed: int, *, entries: int, flush_every: int, reload: int, hash_seed
     return subprocess.Popen(command, cwd=ROOT, env=environment, stdout=subprocess.PIPE, text=True)
 
 
-@pytest.mark.medium
+@pytest.mark.slow
 def test_replicas_in_processes_of_their_own_agree() -> None:
     processes = [
         replica(7, entries=400, flush_every=1_000, reload=0, hash_seed="0"),

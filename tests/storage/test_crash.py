@@ -136,7 +136,7 @@ async def test_sigkill_at_random_moments(tmp_path: Path) -> None:
     assert acknowledged.flush > 300
 
 
-@pytest.mark.medium
+@pytest.mark.slow
 async def test_power_cuts_at_random_moments(tmp_path: Path) -> None:
     rng = random.Random(30)
     acknowledged = Acknowledged()

@@ -167,6 +167,7 @@ def test_a_copy_that_cannot_be_written_leaves_the_file_as_it_is(tmp_path, monkey
     assert sorted(one.name for one in (tmp_path / "state").iterdir()) == [DATA_FILE, "lock.mdb"]
 
 
+@pytest.mark.slow
 def test_the_page_reader_survives_any_bytes(tmp_path):
     rng = random.Random(1)
     with open_environment(tmp_path / "state", map_bytes=MAP_BYTES) as env:

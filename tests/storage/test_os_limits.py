@@ -56,7 +56,7 @@ def os_error(code: int) -> OSError:
     return OSError(code, os.strerror(code), "LOCK")
 
 
-@pytest.mark.medium
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("starting", "running", "exit_code", "remedy"),
     [

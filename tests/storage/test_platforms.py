@@ -40,6 +40,7 @@ asyncio.run(main())
 """
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("platform", [LIKE_MACOS, LMDB_1], ids=["macos", "lmdb-1.0"])
 def test_embedded_node_keeps_its_data(platform: str) -> None:
     result = subprocess.run([sys.executable, "-c", platform + RESTART], capture_output=True, text=True, timeout=120)

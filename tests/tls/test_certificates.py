@@ -41,7 +41,7 @@ def test_bad_files_are_explained(pki, message):
         load(pki.directory)
 
 
-@pytest.mark.medium
+@pytest.mark.slow
 @pytest.mark.filterwarnings("ignore::UserWarning")
 def test_corrupt_certificates_are_refused(pki):
     rng, der = random.Random(1), ssl.PEM_cert_to_DER_cert(pki.cert.read_text())

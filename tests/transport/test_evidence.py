@@ -103,6 +103,7 @@ async def end(process: Process) -> None:
     await process.communicate()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", ["n1", "n3"])
 async def test_a_killed_process_is_noticed_at_once(name: str) -> None:
     """n2 dials n3 and is dialled by n1, which covers both directions. Messages sent before the kill have arrived."""

@@ -131,7 +131,7 @@ frames = st.lists(st.builds(GroupMessage, number, messages), max_size=8)
 notices = st.lists(st.builds(Removed, number, number), max_size=4)
 
 
-@pytest.mark.medium
+@pytest.mark.slow
 @given(frames, notices)
 @settings(max_examples=80, deadline=None)
 def test_round_trip(sent: list[GroupMessage], removed: list[Removed]) -> None:
@@ -163,7 +163,7 @@ def test_any_bytes_give_a_frame_or_a_typed_error(data: bytes) -> None:
         pass
 
 
-@pytest.mark.medium
+@pytest.mark.slow
 @given(frames.filter(bool), st.data())
 @settings(max_examples=100, deadline=None)
 def test_damaged_frames_give_a_frame_or_a_typed_error(sent: list[GroupMessage], data: st.DataObject) -> None:

@@ -281,7 +281,7 @@ def test_the_same_seed_gives_the_same_run(seed: int) -> None:
     assert digest_of(seed) != digest_of(seed + 100)
 
 
-@pytest.mark.medium
+@pytest.mark.slow
 def test_the_run_does_not_depend_on_hashes() -> None:
     code = "from tests.transport.test_memory import digest_of; print(digest_of(7))"
     digests = {

@@ -62,6 +62,7 @@ def test_a_converter_gets_the_form_that_it_expects(hint, options, sent, expected
         assert (type(holder.value), holder.value) == (type(expected), expected)
 
 
+@pytest.mark.slow
 @simulated
 async def test_every_route_converts_once(cluster, kv, runs):
     @step
@@ -142,6 +143,7 @@ def test_json_may_leave_a_field_to_a_hook(define, field, hook):
     assert payload.PLAIN.reading(noted=True).receive(payload.encode({"net": 1}), kind, "it").value == kind(1)
 
 
+@pytest.mark.slow
 def test_a_converter_does_not_let_a_wrong_type_pass():
     kind = attrs.make_class("Fee", {"cents": attrs.field(converter=lambda amount: amount * 100)})
     kind.__annotations__ = {"cents": int}

@@ -105,7 +105,7 @@ def test_an_arbitrary_class_in_a_model_is_refused_with_the_remedy():
         payload.decode(payload.encode(Item(sku=Sku("x"))), Item)
 
 
-@pytest.mark.medium
+@pytest.mark.slow
 def test_the_unset_fields_of_a_senders_own_model_stay_unset():
     def patch(name):
         address = pydantic.create_model(f"{name}Address", city=(str, ""), street=(str, ""))

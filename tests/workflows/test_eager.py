@@ -241,6 +241,7 @@ async def test_steps_see_the_workers_context_and_workflow_code_cannot_start_runs
         await runs.describe("forbidden")
 
 
+@pytest.mark.slow
 def test_sync_client():
     with ThreadedCluster(nodes=1) as node, SyncClient(node.endpoints) as kv, Worker(kv, [job]) as worker:
         assert worker.runs.result(worker.runs.start(job, 0.125)) == 0.125

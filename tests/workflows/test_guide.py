@@ -14,7 +14,7 @@ from kvstore.workflows import Worker, Workflows
 GUIDE = Path(__file__).parents[2] / "docs" / "workflows.md"
 
 
-@pytest.mark.medium
+@pytest.mark.slow
 def test_versioning(capsys, monkeypatch):
     first, *others = re.findall(r"```python\n(.*?)```", GUIDE.read_text(), re.DOTALL)
     hello, names = ModuleType("hello"), {}

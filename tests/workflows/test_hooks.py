@@ -292,6 +292,7 @@ def test_steps_and_handlers_outlive_a_dropped_connection_of_django(cluster, tmp_
     subprocess.run([sys.executable, "-c", program, cluster.endpoints[0], tmp_path / "app.db"], check=True)
 
 
+@pytest.mark.slow
 def test_a_broken_or_open_transaction_of_django_fails_its_own_step_and_no_other(cluster, tmp_path):
     subprocess.run([sys.executable, "-c", DJANGO_ATOMIC, cluster.endpoints[0], tmp_path / "app.db"], check=True)
 

@@ -22,6 +22,7 @@ from tests.workflows.limits import all_clean, gated, queued
 from tests.workflows.simulated import job, metric, reach, simulated, work
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("priority", [0, 5])
 def test_runs_of_one_key_begin_in_order_beside_full_and_foreign_workers(priority):
     async def main(cluster):
@@ -142,6 +143,7 @@ def folders(concurrency, timeout=None):
     return [folder, plain, other]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("route", "roots", "timeout"),
     [("direct", 2, None), ("direct", 40, None), ("plain", 2, None), ("other", 2, None), ("direct", 2, 86_400)],
@@ -171,6 +173,7 @@ def test_a_child_that_needs_the_slot_of_an_ancestor_is_paused(route, roots, time
     simulate(main, seeds=1, faults=False)
 
 
+@pytest.mark.slow
 @simulated
 async def test_a_deadlock_that_a_timeout_soon_ends_pauses_nothing(cluster, kv, runs):
     async with Worker(kv, folders(1, timeout=60)):
@@ -204,6 +207,7 @@ async def test_a_child_waits_while_any_holder_can_still_finish(cluster, kv, runs
         await all_clean(cluster, kv)
 
 
+@pytest.mark.slow
 @simulated
 async def test_a_schedule_skips_ticks_while_its_run_is_unfinished(cluster, kv, runs):
     @workflow(cron="*/10 * * * * *", overlap="skip")
@@ -370,6 +374,7 @@ def test_a_thread_that_was_given_up_keeps_its_slot(limited, timeout, monkeypatch
     assert events == ["old begins", "old ends", "new begins", "new ends"]
 
 
+@pytest.mark.slow
 def test_a_thread_that_hangs_loses_its_slots_in_the_end(monkeypatch, caplog):
     monkeypatch.setattr(execution, "LONG_GRACE_MS", 100)
     release = threading.Event()
@@ -446,6 +451,7 @@ async def test_the_starts_of_one_caller_keep_their_order_if_its_time_steps_back(
     assert (await runs.describe(first)).created_at < (await runs.describe(second)).created_at
 
 
+@pytest.mark.slow
 def test_a_skipped_tick_names_the_version_that_holds_it_up(caplog):
     async def report():
         await wait_signal("never")

@@ -182,6 +182,7 @@ async def test_the_codec_covers_every_payload(cluster, kv, plain):
         await plain.result("a")
 
 
+@pytest.mark.slow
 @simulated
 async def test_a_missing_or_wrong_key_pauses_and_compensates_nothing(cluster, kv, plain):
     undone = []

@@ -67,7 +67,7 @@ async def test_three_steps_cost_three_transactions(driver):
     assert driver.writes == 3
 
 
-@pytest.mark.medium
+@pytest.mark.slow
 @driven
 async def test_faults_repeat_no_journalled_step_and_never_reach_the_code(driver):
     keys, caught = [], []

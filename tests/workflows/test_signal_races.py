@@ -245,6 +245,7 @@ def racing(mixed, kills):
     return main
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("mixed", [False, True])
 def test_signals_race_with_finishing_cancellation_and_continuation(mixed):
     simulate(racing(mixed, kills=False), seeds=1, faults=False)

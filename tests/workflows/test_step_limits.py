@@ -57,6 +57,7 @@ async def waiting_keys(kv):
     return [item.key async for item in kv.scan(prefix=STEPS) if b"/line/" in item.key or b"/slot/" in item.key]
 
 
+@pytest.mark.slow
 @simulated
 async def test_the_rate_covers_retries_and_is_used_up(cluster, kv, runs):
     service = Service(failures=2, rate_limit=(5, 1))
@@ -68,6 +69,7 @@ async def test_the_rate_covers_retries_and_is_used_up(cluster, kv, runs):
     assert await waiting_keys(kv) == []
 
 
+@pytest.mark.slow
 @simulated
 async def test_the_slots_are_shared_by_workers_and_by_the_calls_of_one_run(cluster, kv, runs):
     service = Service(seconds=1, concurrency=3)
@@ -92,6 +94,7 @@ async def test_waiting_runs_use_no_worker_and_go_by_priority(cluster, kv, runs):
     assert service.labels == ["first", "urgent", "older", "newer"]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("limits", [{"concurrency": 1}, {"rate_limit": (2, 1)}])
 def test_a_loop_in_an_older_run_takes_turns_with_newer_runs(limits):
     @step(**limits)
@@ -117,6 +120,7 @@ def test_a_loop_in_an_older_run_takes_turns_with_newer_runs(limits):
     simulate(main, seeds=1, faults=False)
 
 
+@pytest.mark.slow
 @simulated
 async def test_runs_that_have_left_the_line_delay_no_other(cluster, kv, runs):
     service = Service(seconds=10, concurrency=1)

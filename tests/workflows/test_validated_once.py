@@ -184,7 +184,7 @@ def every_route(kind, data, create, seen):
     return flow
 
 
-@pytest.mark.medium
+@pytest.mark.slow
 @driven
 async def test_every_replay_sees_what_the_first_execution_saw(driver):
     for seed in range(60, 90):
@@ -373,7 +373,7 @@ def test_a_model_that_0_4_stored_is_read_as_it_was():
     assert payload.decode(stored("Private", "Line"), Private).cents == 50_000
 
 
-@pytest.mark.medium
+@pytest.mark.slow
 def test_damaged_notes_are_read_or_refused():
     rng, refused = Random(1), 0
     samples = [(payload.encode(create()), kind) for kind, _, create in (generate(rng) for _ in range(10))]

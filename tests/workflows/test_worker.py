@@ -125,6 +125,7 @@ async def test_a_claim_after_its_workers_death_is_released(cluster, kv, runs):
         await reach(cluster, runs, "a", "pending")
 
 
+@pytest.mark.slow
 @simulated
 async def test_only_a_run_that_kills_workers_without_progress_is_paused(cluster, kv, runs):
     processes, crashed = [], set()

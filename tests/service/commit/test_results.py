@@ -67,7 +67,7 @@ def comparable(result):
     return result and min(result, 1)
 
 
-@pytest.mark.medium
+@pytest.mark.slow
 def test_four_shards_return_what_one_shard_does():
     async def scenario(world):
         runs = []
