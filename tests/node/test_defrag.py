@@ -114,7 +114,9 @@ class Disks:
             self.copying_max = max(self.copying_max, self.copying)
             await asyncio.sleep(0.2)  # longer than the other nodes' pauses
             try:
-                return await defragment(store, **options)
+                released = await defragment(store, **options)
+                self.room += released  # or the free pages would vanish, and the disk would be full
+                return released
             finally:
                 self.copying -= 1
 
