@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import ast
 import re
+from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
@@ -56,20 +57,26 @@ def _check_tidy(path: Path) -> None:
         assert found is None, f"line {text[: found.start()].count(chr(10)) + 1}: {found.group()} ({why})"
 
 
+def _imports_of(text: str) -> Iterator[str]:
+    for package, names in re.findall(r"from ([\w.]+) import (\([^)]*|[^\n]*)", text):
+        yield package
+        yield from (f"{package}.{name}" for name in re.findall(r"\w+", names))
+    yield from re.findall(r"import ([\w.]+)", text)
+
+
 def test_no_module_is_dead() -> None:
     """Every module is imported by another, is registered as a CLI command, is an entry point, or is a package."""
     modules = {".".join(path.relative_to(ROOT).with_suffix("").parts): path for path in SOURCES}
     texts = {name: path.read_text() for name, path in modules.items()}
-    dead = []
-    for name in modules:
-        if name in ENTRY_POINTS | TWINS or name.endswith(("__init__", "__main__")):
-            continue
-        package, _, stem = name.rpartition(".")
-        parent = rf"from {re.escape(package)} import (\([^)]*|[^\n]*)\b{stem}\b"
-        pattern = re.compile(rf"from {re.escape(name)} import|import {re.escape(name)}\b|{parent}")
-        used = any(pattern.search(text) for other, text in texts.items() if other != name and stem in text)
-        if not used and f'": ("{name.removeprefix("kvstore.cli.")}:' not in texts["kvstore.cli.main"]:
-            dead.append(name)
+    used = {found for name, text in texts.items() for found in _imports_of(text) if found != name}
+    used |= ENTRY_POINTS | TWINS
+    dead = [
+        name
+        for name in modules
+        if name not in used
+        and not name.endswith(("__init__", "__main__"))
+        and f'": ("{name.removeprefix("kvstore.cli.")}:' not in texts["kvstore.cli.main"]
+    ]
     assert not dead, dead
 
 
