@@ -7,6 +7,7 @@ import os
 import socket
 import subprocess
 import sys
+import urllib.error
 import urllib.request
 from collections.abc import Iterator
 from contextlib import contextmanager
@@ -48,6 +49,9 @@ def _until_ready(process: subprocess.Popen[str], url: str) -> None:
         try:
             with urllib.request.urlopen(f"{url}/readyz", timeout=1) as answer:
                 answer.read()
+        except urllib.error.HTTPError as error:
+            error.close()  # it holds the connection
+            return False
         except OSError:
             return False
         return True
