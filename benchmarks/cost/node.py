@@ -1,6 +1,6 @@
 """`kvstore serve` with a probe, which also starts the work that a node leaves to its timers.
 
-Invariant: the only patch to the product is around `HostDriver.__init__`. If a name used here moves, the measurement fails.
+Invariant: the only patch to the product is around `HostDriver.__init__`. If a name used here moves, the meter fails.
 """
 
 from __future__ import annotations
