@@ -95,7 +95,7 @@ BUGS = (
                 "changes[name] = 0",
             ),
         ),
-        world=Store("txn-append", ("kill",), {"flush_ms": 100}),
+        world=Store("txn-append", ("kill",), {"flush_ms": 100, "fault_seconds": 2.0}),  # the first flushes show it
     ),
     Bug(
         name="log-cut-before-flush",
