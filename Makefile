@@ -4,6 +4,7 @@
 ## make test-medium   only the tests marked medium (9 minutes)
 ## make test-slow     only the tests marked slow (50 minutes); the upgrade tests need the full git history
 ## make test-all      lint and all tests; TEST_JOBS=1 uses one process, PYTEST_ARGS goes to pytest
+## make test-libraries the quick tests of the client, recipes and workflows; test-clusters: a few on real clusters
 ## make lint          check style and types
 ## make sim SEED=7    replay one simulation of a Raft group
 ## make jepsen        500 simulation seeds, then fault injection on real processes (6 to 10 minutes)
@@ -60,6 +61,10 @@ $(VENV)/installed-test: $(VENV)/installed
 	$(INSTALL_HERE) '.[test,docs]'
 	@touch $@
 
+$(VENV)/installed-test-core: $(VENV)/installed
+	$(INSTALL_HERE) '.[test-core]'
+	@touch $@
+
 $(VENV)/installed-bench: $(VENV)/installed
 	$(INSTALL_HERE) '.[bench]'
 	@touch $@
@@ -94,6 +99,13 @@ test-medium: $(VENV)/installed-test
 
 test-slow: $(VENV)/installed-test
 	$(PYTEST) -m slow $(PYTEST_ARGS)
+
+# These two run on every supported Python: make test-libraries PYTHON=python3.14 VENV=.venv-3.14
+test-libraries: $(VENV)/installed-test-core
+	$(TEST_TMP) $(PYTEST) -m '$(QUICK)' tests/client tests/recipes tests/workflows $(PYTEST_ARGS)
+
+test-clusters: $(VENV)/installed-test-core
+	$(PYTEST) @tests/ci/clusters.txt $(PYTEST_ARGS)
 
 test-all: lint
 	$(PYTEST) $(PYTEST_ARGS)
