@@ -21,7 +21,7 @@ from kvstore.base import limits
 from kvstore.host import flush
 from kvstore.state.shard import ShardState
 
-RENEW = "python -m jepsen bugs --stale --save"
+RENEW = "python -m jepsen bugs --stale --save --shrink-runs 0"
 MORE_SEEDS = 60
 FOUND_BY_THE_STORE_MIN = 15
 
