@@ -121,7 +121,6 @@ MEDIUM_FILES = {
     "workflows/test_retry.py",
     "workflows/test_signal_races.py",
     "workflows/test_step_limits.py",
-    "workflows/test_task_groups.py",
     "workflows/test_tracing.py",
     "workflows/test_worker.py",
 }
