@@ -353,7 +353,7 @@ def test_the_chart_of_0_5_upgrades_one_pod_at_a_time(release, tmp_path):
     release.do(f"helm install kvstore {tmp_path}/deploy/helm/kvstore -n db")
     release.report(0, 1, 2, ready=True)
     eventually(lambda: release.budget()["status"]["disruptionsAllowed"])
-    release.do("helm upgrade kvstore deploy/helm/kvstore -n db --reuse-values")
+    release.do("helm upgrade kvstore deploy/helm/kvstore -n db --reuse-values --set image=kvstore:next")
     release.roll(2, 1, 0)
     assert release.is_current()
 
