@@ -28,10 +28,14 @@ def program_of(commit: str) -> dict[str, str]:
 
 
 def _unpack(commit: str, program: Path) -> None:
-    command = ["git", "-C", str(ROOT), "archive", "--format=tar", commit, "kvstore", "raft"]
-    ended = subprocess.run(command, capture_output=True, timeout=60, check=False)
-    assert ended.returncode == 0, f"upgrade tests need the full history (git fetch --unshallow): {ended.stderr!r}"
+    def git(*arguments: str | bytes) -> bytes:
+        ended = subprocess.run(["git", "-C", ROOT, *arguments], capture_output=True, timeout=60, check=False)
+        assert ended.returncode == 0, f"upgrade tests need the full history (git fetch --unshallow): {ended.stderr!r}"
+        return ended.stdout
+
+    folders = git("ls-tree", "--name-only", commit, "kvstore", "raft", "deploy").split()  # kvstore links into deploy
+    archive = git("archive", "--format=tar", commit, *folders)
     partial = program.with_suffix(".part")  # an interrupted run must not look complete
     partial.mkdir(exist_ok=True)
-    subprocess.run(["tar", "-xf", "-", "-C", partial], input=ended.stdout, timeout=60, check=True)
+    subprocess.run(["tar", "-xf", "-", "-C", partial], input=archive, timeout=60, check=True)
     partial.rename(program)
