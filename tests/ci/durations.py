@@ -13,7 +13,13 @@ FILE = Path("tests/ci/durations.txt")  # in the repository
 HEADER = (
     "# Written by `.ci/run --full`: the digest of a test file, the seconds of its slow tests, and the file or test."
 )
-DIVISIBLE = ("tests/upgrade/", "tests/jepsen/test_bugs.py")
+DIVISIBLE = (
+    "tests/jepsen/test_bugs.py",
+    "tests/jepsen/test_sim_progress.py",
+    "tests/jepsen/test_simulate.py",
+    "tests/placement/test_paper_cluster.py",
+    "tests/upgrade/",
+)
 """Files of long tests that share no fixture. Their tests may run on different workers, and in different shares."""
 
 

@@ -17,7 +17,7 @@ from pathlib import Path
 from tests.ci import durations
 from tests.ci.durations import Durations, digest_of, file_of
 
-SHARES = 12
+SHARES = 16
 """The slow tier is divided into this many shares. Raise it when a landing takes more than 20 minutes."""
 WORKERS = 3  # for slow tests
 
@@ -27,10 +27,12 @@ SIMULATIONS = ("tests/raft/", "tests/jepsen/test_bugs.py")
 
 SLOW_PARTS = {
     2: BUILDS + SIMULATIONS,
-    3: ("tests/cli/", "tests/client/", "tests/manual/", "tests/upgrade/"),
-    4: ("tests/",),
+    3: ("tests/api/", "tests/archive/", "tests/backup/", "tests/cli/", "tests/client/", "tests/crash/"),
+    4: ("tests/damage/", "tests/deploy/", "tests/etcd/", "tests/jepsen/"),
+    5: ("tests/",),
 }
-"""The slow tests of a file belong to the first part that matches it. Part 1 has the other tiers."""
+"""The slow tests of a file belong to the first part that matches it. Part 1 has the other tiers. Divide a part
+that takes more than 25 minutes."""
 PYTHONS_PART = max(SLOW_PARTS) + 1
 
 TOOLS = {
