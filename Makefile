@@ -1,8 +1,8 @@
 # Needs Python 3.11 or newer, python3-venv and gcc. Everything is installed into .venv.
 ## make run           start a three-node cluster on 127.0.0.1:7001-7003; Ctrl-C stops it
 ## make test          lint and the quick tests (3 to 4 minutes on two slow cores, after lint)
-## make test-medium   only the tests marked medium (9 minutes)
-## make test-slow     only the tests marked slow (50 minutes); the upgrade tests need the full git history
+## make test-medium   only the tests marked medium (about 5 minutes)
+## make test-slow     only the tests marked slow (over an hour); the upgrade tests need the full git history
 ## make test-all      lint and all tests; TEST_JOBS=1 uses one process, PYTEST_ARGS goes to pytest
 ## make test-libraries the quick tests of the client, recipes and workflows; test-clusters: a few on real clusters
 ## make lint          check style and types

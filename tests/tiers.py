@@ -1,8 +1,9 @@
 """The three tiers of tests. Each run prints its slowest tests, which shows when one belongs in the next tier.
 
 quick   `make test`. A test takes a fraction of a second, and needs no git history or file outside the clone.
-medium  `make test-medium`. It takes up to about 3 s, and otherwise runs like a quick one, with its files in memory.
-slow    `make test-slow`. It takes longer, or needs a real disk, git history, a browser or Docker.
+medium  `make test-medium`. It takes up to about 2.5 s, and otherwise runs like a quick one, with its files in memory.
+slow    `make test-slow`. It takes longer, or needs a real disk, git history, a browser or Docker. A landing runs
+        only a share of these (tests/ci).
 
 Mark a test with `pytest.mark.medium` or `pytest.mark.slow`, or list its whole file below. If it has both, it is slow.
 """
