@@ -8,6 +8,7 @@ from __future__ import annotations
 import dataclasses
 import gc
 import hashlib
+import importlib
 import itertools
 import os
 import signal
@@ -90,6 +91,8 @@ def test_no_run_looks_at_the_clocks_of_the_machine(workload: str, monkeypatch: p
     def look(*_: object) -> float:
         pytest.fail("this clock is another one in each run")
 
+    # It times calls for a metric, with a clock that it takes at its import. That must not be `look`, now or later.
+    importlib.import_module("kvstore.api.etcd.transport.grpc_server")
     for clock in ("perf_counter", "monotonic", "monotonic_ns", "clock_gettime", "clock_gettime_ns", "time_ns"):
         monkeypatch.setattr(time, clock, look)
     monkeypatch.setattr(SystemClock, "perf", look)
