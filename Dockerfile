@@ -20,6 +20,9 @@ COPY kvstore kvstore
 RUN pip --python /opt/kvstore/bin/python install --no-cache-dir --no-deps --prefix /package .
 
 FROM ${PYTHON_IMAGE}
+# The base image has no bytecode, and a container cannot cache any. Each node and kvctl would compile 140 modules.
+RUN python3 -m compileall -q -x '/(site-packages|tests?|idlelib|lib2to3)/' \
+    "$(python3 -c 'import sysconfig; print(sysconfig.get_path("stdlib"))')"
 RUN groupadd --gid 10001 kvstore \
  && useradd --uid 10001 --gid kvstore --no-create-home --home-dir /var/lib/kvstore --shell /usr/sbin/nologin kvstore \
  && install -d -o kvstore -g kvstore -m 0750 /var/lib/kvstore

@@ -1,8 +1,7 @@
 #!/usr/bin/env python3
 """Container health check: exits with 0 if `GET /readyz` succeeds.
 
-It runs every two seconds, and the image has no precompiled standard library. A plain socket needs a third of the CPU
-time that importing http.client would.
+It runs every few seconds, so it uses a plain socket, which needs less CPU time than importing http.client.
 """
 
 import os
