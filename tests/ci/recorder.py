@@ -52,9 +52,10 @@ class Recorder:
             return  # some tests have not run
         stored = durations.load(self._root)
         for file, digest in self._digests.items():
-            earlier = {unit: stored.pop(unit).seconds for unit in list(stored) if file_of(unit) == file}
             outcomes = self._outcomes[file]
-            measured = earlier if outcomes == {"skipped"} else self._seconds[file]  # another machine may run them
-            for unit, seconds in (measured or {file: 0.0}).items():
+            if outcomes == {"skipped"}:
+                continue  # it has not passed, and another machine may run it
+            stored = {unit: row for unit, row in stored.items() if file_of(unit) != file}
+            for unit, seconds in (self._seconds[file] or {file: 0.0}).items():
                 stored[unit] = Row("failed" if "failed" in outcomes else digest, seconds)
         durations.save(self._root, stored)

@@ -48,6 +48,7 @@ def test_only_files_that_ran_whole_without_a_failure_count_as_passed(root):
         f"{DIVIDED}::test_ab": digest_of(root / DIVIDED),
         **{file: digest_of(root / file) for file in files[1:]},
         "tests/test_failing.py": "failed",
+        "tests/test_skipped.py": "earlier",
         "tests/test_other.py": "earlier",
     }
     assert 1 <= stored["tests/test_long.py"].seconds < 500
