@@ -158,6 +158,8 @@ def write(plan: Plan, root: Path, folder: Path, *, is_full: bool) -> None:
 
 
 def commit_count(root: Path) -> int:
+    if subprocess.check_output(["git", "rev-parse", "--is-shallow-repository"], cwd=root).strip() == b"true":
+        raise SystemExit(".ci/run: every commit of a shallow clone has the same turn; run `git fetch --unshallow`")
     return int(subprocess.check_output(["git", "rev-list", "--count", "HEAD"], cwd=root))
 
 

@@ -3,6 +3,7 @@
 import random
 import re
 import shutil
+import subprocess
 from collections import Counter
 from pathlib import Path
 
@@ -130,3 +131,12 @@ def test_a_damaged_file_of_durations_is_read_or_refused_with_its_line(root):
         else:
             assert {file_of(unit) for share in plan.shares_of(FILES, stored) for unit in share} == set(FILES)
     assert 0 < refused < 30
+
+
+def test_a_shallow_clone_is_refused(tmp_path):
+    git = "git -c user.name=test -c user.email=test@example.org"
+    script = f"git init -q full; for n in 1 2; do {git} -C full commit -q --allow-empty -m $n; done"
+    subprocess.run(["sh", "-ec", f"{script}; git clone -q --depth 1 file://$PWD/full cut"], cwd=tmp_path, check=True)
+    assert plan.commit_count(tmp_path / "full") == 2
+    with pytest.raises(SystemExit, match="git fetch --unshallow"):
+        plan.commit_count(tmp_path / "cut")
