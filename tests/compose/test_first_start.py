@@ -57,7 +57,7 @@ def follow(page: str, compose: Compose, command: list[str]) -> str:
     return run("sh", "-ec", script, seconds=BUILD_SECONDS_MAX, folder=compose.folder, environment=environment, given="")
 
 
-@pytest.fixture
+@pytest.fixture(scope="module")
 def stand_ins(tmp_path_factory) -> Iterator[None]:
     wanted = re.findall(r"^    image: (\S+)$", (ROOT / "docker-compose.yml").read_text(), re.MULTILINE)
     assert len(wanted) == 2

@@ -280,6 +280,7 @@ _READS = {
         (Edit("raft.leader:has_support", "if progress.support != epoch:", "if False:"),),
         "reads",
         400,
+        first=181,
     ),
     "support-of-another-term": Mutation(
         "a read index counts in the term in which it was taken",
