@@ -82,9 +82,11 @@ lint: $(VENV)/installed-test
 	$(BIN)/mypy raft kvstore jepsen benchmarks
 
 # Caches the bytecode once, on the core that mypy leaves idle. Otherwise each worker would compile everything.
-bytecode: $(VENV)/installed-test
+bytecode: $(VENV)/compiled ;
+$(VENV)/compiled: $(VENV)/installed-test
 	@$(BIN)/python -m compileall -q raft kvstore jepsen
-	@$(BIN)/python -m pytest --collect-only -m '$(QUICK)' >/dev/null || true
+	@$(BIN)/python -m pytest --collect-only -m 'not slow' >/dev/null || true
+	@touch $@
 
 # A shared disk can stall fsync for longer than a client's timeout, so the quick and medium tests use memory if 8 GiB
 # are free. The slow tests use the disk.
