@@ -150,7 +150,8 @@ def write(plan: Plan, root: Path, folder: Path, *, is_full: bool) -> None:
         lists["tiers"] = []
     if is_full:
         lists["full"] = []
-    options = ["--store-durations"] if is_full else [f"--leave-out={test}" for test in sorted(plan.left_out)]
+    of_share = ["--allow-empty", *(f"--leave-out={test}" for test in sorted(plan.left_out))]
+    options = ["--store-durations"] if is_full else of_share
     for number, batch in enumerate(batches_of(plan, durations.load(root)), 1):
         lists[f"slow-{number}"] = [*batch, *options]
     for name, lines in lists.items():

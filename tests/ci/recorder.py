@@ -1,4 +1,4 @@
-"""The pytest options that `.ci/run` uses to run a part of a file, and to store durations."""
+"""The pytest options that `.ci/run` uses to run a batch of a share, and to store durations."""
 
 from __future__ import annotations
 
@@ -13,6 +13,7 @@ from tests.ci.durations import Row, digest_of, file_of, unit_of
 
 def pytest_addoption(parser: pytest.Parser) -> None:
     parser.addoption("--leave-out", action="append", default=[], help="a test's whole id; --deselect takes a prefix")
+    parser.addoption("--allow-empty", action="store_true", help="succeed if the files have no test that is selected")
     parser.addoption("--store-durations", action="store_true", help=f"store those of the files in {durations.FILE}")
 
 
@@ -26,6 +27,12 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
     left_out = set(config.getoption("--leave-out"))
     items[:] = [item for item in items if item.nodeid not in left_out]
     return (yield)
+
+
+def pytest_sessionfinish(session: pytest.Session, exitstatus: int) -> None:
+    """The plan collects no tests, so it cannot know whether a batch has a slow one that this machine can run."""
+    if exitstatus == pytest.ExitCode.NO_TESTS_COLLECTED and session.config.getoption("--allow-empty"):
+        session.exitstatus = pytest.ExitCode.OK
 
 
 class Recorder:

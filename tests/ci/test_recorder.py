@@ -31,7 +31,7 @@ def root(tmp_path):
 
 def run(root, *arguments):
     options = ["-p", "tests.ci.recorder", "-p", "xdist", "--disable-plugin-autoload", "--dist", "loadgroup", "-v"]
-    code = f"import sys, pytest; sys.path.append({str(Path(__file__).parents[2])!r}); pytest.main()"
+    code = f"import sys, pytest; sys.path.append({str(Path(__file__).parents[2])!r}); print(int(pytest.main()))"
     command = [sys.executable, "-P", "-c", code, *options, *arguments]
     return subprocess.run(command, cwd=root, capture_output=True, text=True).stdout
 
@@ -53,6 +53,13 @@ def test_only_files_that_ran_whole_without_a_failure_count_as_passed(root):
     }
     assert 1 <= stored["tests/test_long.py"].seconds < 500
     assert [stored[f"tests/test_{name}.py"].seconds for name in ("skipped", "empty", "other")] == [500, 0, 500]
+
+
+@pytest.mark.parametrize(
+    ("file", "exit_code"), [("test_empty.py", "0"), ("test_skipped.py", "0"), ("test_failing.py", "1")]
+)
+def test_a_batch_without_tests_is_no_failure(root, file, exit_code):
+    assert run(root, "--allow-empty", "-n", "1", f"tests/{file}").splitlines()[-1] == exit_code
 
 
 def test_a_test_is_left_out_by_its_whole_id(root):
