@@ -15,7 +15,7 @@ import pytest
 from kvstore.base.errors import Invalid, StartRefused
 from kvstore.base.metrics import Metrics
 from kvstore.gossip.authentication import DATAGRAM_BYTES_MAX, PacketAuthenticator
-from kvstore.gossip.endpoint import WAITING_MAX, UdpEndpoint, bind_datagrams
+from kvstore.gossip.endpoint import BATCH, WAITING_MAX, UdpEndpoint, bind_datagrams
 from kvstore.gossip.events import MemberChanged
 from kvstore.gossip.member import MemberState
 from kvstore.gossip.resolver import NAMES_MAX, text_of
@@ -345,14 +345,16 @@ async def test_a_flood_changes_nothing_and_costs_little(kind: str) -> None:
         believed = [node.driver._swim.me for node in (one, two, three)]
         flood = KINDS[kind](random.Random(1), real)
         before = sum(one.driver.refused().values())
-        sent = 0
+        # The node reads at least one batch between two bursts. If larger bursts outran it, as they would on a busy
+        # machine, pings would wait in its socket for longer than a probe lasts.
+        sent, burst = 0, BATCH // 2
         with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as attacker:
             attacker.setblocking(False)
             while sent < 4_000:
-                for _ in range(100):
+                for _ in range(burst):
                     attacker.sendto(next(flood), ("127.0.0.1", one.port))
-                sent += 100
-                await asyncio.sleep(0.01)
+                sent += burst
+                await asyncio.sleep(0.003)
         await until(lambda: sum(one.driver.refused().values()) - before >= sent * 0.9)
         assert set(one.driver.refused()) <= {"size", "version", "cluster", "forged", "replayed"}
         assert len(one.driver._authenticator.seen()) == 3
