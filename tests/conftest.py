@@ -31,8 +31,10 @@ def pytest_addoption(parser: pytest.Parser) -> None:
     parser.addoption("--rewrite", action="store_true", help="regenerate the Raft transcripts; review the diff")
 
 
-def pytest_configure() -> None:
-    """A background job inherits ignored signals (SIGHUP under nohup), and so would the processes that tests signal."""
+def pytest_configure(config: pytest.Config) -> None:
+    # Hypothesis does hold its generator, but looks for the holder with gc.get_referrers, which skips frozen objects.
+    config.addinivalue_line("filterwarnings", "ignore:It looks like `register_random` was passed")
+    # A background job inherits ignored signals (SIGHUP under nohup), and so would the processes that tests signal.
     for number in (signal.SIGINT, signal.SIGQUIT, signal.SIGHUP):
         if signal.getsignal(number) == signal.SIG_IGN:
             signal.signal(number, lambda *_: None)  # still ignored here, but exec resets a handler to the default
