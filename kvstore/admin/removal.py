@@ -86,6 +86,6 @@ class RemovalCheck:
             raise Unavailable("it has no replica")
         if not (replica.failed or replica.healing.damaged) and await self._host.snapshots.verify(replica):
             return calls.Verified(intact=True)
-        if replica.has_damage or replica.corrupt or replica.healing.damaged:
+        if replica.has_damage or replica.healing.damaged:
             return calls.Verified(intact=False)
         raise Unavailable("its replica cannot be read now")

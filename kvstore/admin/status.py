@@ -100,6 +100,7 @@ class NodeStatus:
             "id": replica.group,
             "replica_id": replica.replica_id,
             "role": replica.role_name.replace("_", "-"),
+            "condition": replica.condition.value,
             "problem": replica.failed,
             "witness": replica.witness,
             "term": raw.term,

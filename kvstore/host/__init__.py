@@ -8,8 +8,18 @@ Read core.py and driver.py first; kvstore/replica covers a single group. The oth
     elections     campaigns, hibernation, liveness
     messages      outbox, peer_set, commit_piggyback, version_evidence
     storage       flush, defrag, backup, backup_source, hashes
-    faults        fail_stop, rollback; health, with probation, round_trips and abdication
+    damage        scrub, file_watch, repair, rollback
+    faults        fail_stop; health, with probation, round_trips and abdication
     metrics       gauges
+
+Damage is found by a read, by apply or by the scrub, which reads both files in the background. Each of them reports an
+event to the replica, whose condition follows from one table (replica/condition). repair.py then takes these steps:
+
+    1. The scrub checks both files in full. If a page is damaged, the node restarts and rewrites the file (storage).
+    2. The replica transfers its leadership, and asks the leader, which reads its own copy to the end.
+    3. The replica drops its data and receives a snapshot. It votes again once it has caught up (replica/healing).
+
+A shard's only voter takes none of them. `DiskHealth` (base/damage) keeps the findings for operators across restarts.
 
 Invariant: an iteration is synchronous; nothing awaits in the middle of a state change.
 Invariant: messages that promise durability (`Ready.after_append`) are sent only after the log write completes.

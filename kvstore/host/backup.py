@@ -73,8 +73,7 @@ class ShardBackup:
         try:
             yield
         except DamagedRecord as error:
-            self._replica.backup_failed |= isinstance(self._source, PieceSource)
-            self._owner.on_damage(self._replica, error)
+            self._owner.on_damage(self._replica, error, is_full=isinstance(self._source, PieceSource))
             raise
 
     async def rewind(self, revision: int, pin: bytes | None = None) -> None:
@@ -178,7 +177,8 @@ class ShardBackups:
         """Take a slot, which the block keeps unless it fails, and yield the replica and its `_barrier`."""
         replica, keyspace = self._replica(shard)
         # The damage may lie in history, and the other replicas may be damaged too. So a full backup gets one attempt.
-        if replica.has_damage and (is_increment or replica.backup_failed) and not replica.is_only_voter:
+        is_spent = is_increment or self._host.repairs.has_failed_backup(replica)
+        if replica.has_damage and is_spent and not replica.is_only_voter:
             raise ReplicaStopped("the replica is damaged")
         if not self._open.allows(keyspace):
             self.environment.metrics.keyspace_shed[keyspace] += 1
@@ -196,9 +196,11 @@ class ShardBackups:
         self._opened_at.pop(backup, None)
         self._open.add(backup.descriptor.keyspace, -1)
 
-    def on_damage(self, replica: Replica, error: DamagedRecord) -> None:
+    def on_damage(self, replica: Replica, error: DamagedRecord, *, is_full: bool) -> None:
         if self._lives(replica):
             replica.report_damage(error)
+            if is_full:
+                self._host.repairs.on_backup_failed(replica)
 
     def _replica(self, shard: int) -> tuple[Replica, int]:
         """The local replica and its keyspace."""

@@ -1,7 +1,7 @@
 """Decides what becomes of a replica whose data is damaged, and keeps `DiskHealth` up to date.
 
 Every read is verified, so a replica can run on safely until it must apply an entry to a damaged record. It then stops
-at once and remains as a witness (`Replica.mark_corrupt`). Either way it gives up its leadership, but keeps its vote
+at once and remains as a witness (replica/condition). Either way it gives up its leadership, but keeps its vote
 until an intact replica leads and allows the rebuild (`Lifecycle.rebuild`): the others may be damaged too, or down.
 
 Invariant: data is dropped only after the leader has read its own copy to the end. So a shard's only voter keeps
@@ -13,14 +13,15 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Callable, Collection
+from dataclasses import dataclass
 
 from kvstore.base.damage import LOG_FILE, NO_SHARD, STATE_FILE, Finding, Repair
 from kvstore.base.damage_text import repair_text
 from kvstore.base.errors import DamagedRecord
 from kvstore.host.core import HostCore
 from kvstore.host.lifecycle import Lifecycle
+from kvstore.replica.condition import Condition, Event
 from kvstore.replica.replica import Replica
-from kvstore.state.shard import ShardState
 from kvstore.storage.errors import FileDamaged
 from kvstore.storage.protocol import LogWrite, nobody_waits
 from raft import ProgressState, Role
@@ -32,6 +33,18 @@ WITNESS_HAND_OVER_ELECTIONS_MAX = 4  # the same for a witness, under which the s
 ALLOWED_ELECTIONS = 5  # how long the leader's permission to rebuild holds
 
 
+@dataclass(slots=True)
+class _Case:
+    """The progress of one replica's repair. It ends when the replica is sound and its log has no damaged entry."""
+
+    replica: Replica
+    bad_entry: int = 0  # the highest damaged index in its log; 0 = none
+    allowed_until_ms: int = 0  # the leader's permission to rebuild it
+    hand_overs: int = 0  # attempts to transfer its leadership
+    hand_over_at_ms: int = 0  # the time of the next
+    backup_failed: bool = False  # a full backup has met the damage
+
+
 class Repairs:
     """One per node."""
 
@@ -40,10 +53,7 @@ class Repairs:
         self._lifecycle = lifecycle
         self._environment = core.environment
         self._on_fatal = on_fatal
-        self._damaged: dict[int, ShardState] = {}  # by group: states whose replicas still take part in Raft
-        self._bad_entries: dict[int, int] = {}  # by group: the highest damaged index in its log
-        self._allowed: dict[int, tuple[Replica, int]] = {}  # by group: may be rebuilt, until that time
-        self._hand_overs: dict[int, tuple[int, int]] = {}  # by damaged group: the attempts, and the time of the next
+        self._cases: dict[int, _Case] = {}  # by group
         self._is_following = False  # some finding is not repaired yet
         # Set by the scrub:
         self.files_suspect = False
@@ -57,6 +67,12 @@ class Repairs:
     def _may_write(self) -> bool:
         return not (self.files_suspect or self._environment.work.damaged)
 
+    def _case(self, replica: Replica) -> _Case:
+        case = self._cases.get(replica.group)
+        if case is None or case.replica is not replica:
+            case = self._cases[replica.group] = _Case(replica)
+        return case
+
     def may_rebuild(self, replica: Replica) -> bool:
         """Whether to drop the data of a replica that has heard from a leader. If not, call again later."""
         if self._may_write and not self._is_allowed(replica):
@@ -64,19 +80,23 @@ class Repairs:
         return self._may_write and self._is_allowed(replica)
 
     def _is_allowed(self, replica: Replica) -> bool:
-        allowed, until_ms = self._allowed.get(replica.group, (None, 0))
-        return allowed is replica and self._environment.clock.boot_ms() < until_ms
+        return self._environment.clock.boot_ms() < self._case(replica).allowed_until_ms
 
     def on_allowed(self, replica: Replica) -> None:
-        until_ms = self._environment.clock.boot_ms() + ALLOWED_ELECTIONS * self._environment.config.election_ms
-        self._allowed[replica.group] = replica, until_ms
+        if self._core.replicas.get(replica.group) is replica:
+            allowed_ms = ALLOWED_ELECTIONS * self._environment.config.election_ms
+            self._case(replica).allowed_until_ms = self._environment.clock.boot_ms() + allowed_ms
 
     def rebuild(self, replica: Replica) -> None:
         """Rebuild a stopped replica that has heard from a leader, if it is time."""
         if self._core.replicas.get(replica.group) is replica and self.may_rebuild(replica):
             self._lifecycle.rebuild(replica)
-            replicas = self._core.replicas
-            self._allowed = {group: one for group, one in self._allowed.items() if replicas.get(group) is one[0]}
+
+    def on_backup_failed(self, replica: Replica) -> None:
+        self._case(replica).backup_failed = True
+
+    def has_failed_backup(self, replica: Replica) -> bool:
+        return replica.has_damage and self._case(replica).backup_failed
 
     def on_start(self) -> None:
         """Resume the repairs that a restart interrupted. Call after the replicas are loaded."""
@@ -84,19 +104,18 @@ class Repairs:
             self._is_following = True
             replica = self._core.replicas.get(finding.shard)
             if replica is not None and replica.state is not None and finding.repair != Repair.REBUILDING:
-                self._damaged[finding.shard] = replica.state
-                replica.has_damage = True
+                replica.on_event(Event.DAMAGE_FOUND)
 
     def report(self, replica: Replica, error: DamagedRecord) -> bool:
         """Schedule the replica's rebuild. Return whether it was thought to be intact."""
-        if replica.state is not None and not replica.corrupt:
-            self._damaged[replica.group] = replica.state
-            replica.has_damage = True
+        if replica.state is not None:
+            replica.on_event(Event.DAMAGE_FOUND)
         return self._add(replica.group, error)
 
     def report_entry(self, replica: Replica, index: int, error: DamagedRecord) -> bool:
         """Like `report` for a log entry, which is compacted away once the state has its effect."""
-        self._bad_entries[replica.group] = max(index, self._bad_entries.get(replica.group, 0))
+        case = self._case(replica)
+        case.bad_entry = max(index, case.bad_entry)
         return self._add(replica.group, error)
 
     def _report_lost_entries(self, group: int, evidence: str) -> None:
@@ -111,14 +130,13 @@ class Repairs:
         return is_new
 
     def damaged_groups(self) -> list[int]:
-        return list(self._damaged)
+        return [group for group, replica in self._core.replicas.items() if replica.has_damage]
 
     def found_intact(self, groups: Collection[int]) -> None:
         """A whole pass found no damage in these groups. A last copy can lose its damage as its history expires."""
         for group in groups:
             if (replica := self._core.replicas.get(group)) is not None and replica.is_only_voter:
-                self._damaged.pop(group, None)
-                replica.has_damage = False
+                replica.on_event(Event.DAMAGE_GONE)
 
     def tick(self, now_ms: int) -> None:
         work = self._environment.work
@@ -126,13 +144,12 @@ class Repairs:
             reported, work.damaged = work.damaged, {}
             for group, error in reported.items():
                 self._take(group, error)
-        while work.witnesses:
-            replica = self._core.replicas.get(work.witnesses.popitem()[0])
-            if replica is not None and replica.state is not None:
-                self._damaged[replica.group] = replica.state
-                self._hand_overs.pop(replica.group, None)  # a long pause was acceptable only while it served
-        if self._damaged or self._bad_entries:
-            self._advance(now_ms)
+        while work.changed:
+            if (replica := self._core.replicas.get(work.changed.popitem()[0])) is not None:
+                case = self._case(replica)
+                case.hand_overs = case.hand_over_at_ms = 0  # a long pause was acceptable only while it served
+        if self._cases:
+            self._cases = {group: case for group, case in self._cases.items() if self._advance(case, now_ms)}
         if self._is_following:
             self._follow()
 
@@ -144,24 +161,24 @@ class Repairs:
         elif replica is not None and self.report(replica, error):
             self.on_damage()
 
-    def _advance(self, now_ms: int) -> None:
-        for group, state in tuple(self._damaged.items()):
-            replica = self._core.replicas.get(group)
-            if replica is None or replica.state is not state or (replica.corrupt and not replica.witness):
-                del self._damaged[group]
-                self._hand_overs.pop(group, None)
-            elif replica.raw.role == Role.LEADER:
-                self._hand_over(replica, now_ms)
-            elif replica.raw.leader_id and not (replica.corrupt or replica.removed) and self.may_rebuild(replica):
+    def _advance(self, case: _Case, now_ms: int) -> bool:
+        """Take the next step, and return whether the case remains open."""
+        replica = case.replica
+        if self._core.replicas.get(replica.group) is not replica:
+            return False
+        if replica.state is not None and replica.condition in (Condition.DAMAGED, Condition.WITNESS):
+            if replica.raw.role == Role.LEADER:
+                self._hand_over(case, now_ms)
+            elif replica.raw.leader_id and not (replica.witness or replica.removed) and self.may_rebuild(replica):
                 replica.stop_for_rebuild("damaged data on disk", witness=True)
-        for group, index in tuple(self._bad_entries.items()):
-            if self._compact_past(group, index):
-                del self._bad_entries[group]
+        if case.bad_entry and self._compact_past(replica, case.bad_entry):
+            case.bad_entry = 0
+        return replica.has_damage or case.bad_entry > 0
 
-    def _hand_over(self, leader: Replica, now_ms: int) -> None:
+    def _hand_over(self, case: _Case, now_ms: int) -> None:
         """Try the followers in turn, since one may be damaged too. One that waits for a snapshot cannot take over."""
-        attempts, due_ms = self._hand_overs.get(leader.group, (0, 0))
-        if now_ms < due_ms:
+        leader, attempts = case.replica, case.hand_overs
+        if now_ms < case.hand_over_at_ms:
             return
         progress = leader.raw.status().progress
         able = [peer for peer in sorted(leader.raw.voter_peers) if progress[peer].state == ProgressState.REPLICATE]
@@ -170,14 +187,15 @@ class Repairs:
             if leader.transfer_away(but=[peer for peer in progress if peer != target]):
                 most = WITNESS_HAND_OVER_ELECTIONS_MAX if leader.witness else HAND_OVER_ELECTIONS_MAX
                 pause_ms = min(2 << min(attempts, 16), most) * self._environment.config.election_ms
-                self._hand_overs[leader.group] = attempts + 1, now_ms + pause_ms
+                case.hand_overs, case.hand_over_at_ms = attempts + 1, now_ms + pause_ms
                 self._core.mark(leader)
                 return
 
-    def _compact_past(self, group: int, index: int) -> bool:
+    def _compact_past(self, replica: Replica, index: int) -> bool:
         """Return whether the entry is gone, or goes with the replica."""
-        replica, image = self._core.replicas.get(group), self._environment.state_store.shards().get(group)
-        if replica is None or replica.state is None or replica.failed:
+        group = replica.group
+        image = self._environment.state_store.shards().get(group)
+        if replica.state is None or replica.failed:
             return True
         if not replica.log.first_index() <= index <= replica.log.last_index():
             return True
@@ -215,11 +233,16 @@ class Repairs:
             return finding.repair if self._lifecycle.is_returning(group) else Repair.REMOVED
         if replica.state is None or replica.installing:
             return Repair.REBUILDING
-        waits = group in self._damaged or replica.corrupt
-        if waits or replica.healing.damaged:
-            return Repair.NO_COPY if replica.is_only_voter else Repair.WAITING if waits else Repair.REBUILDING
-        if group in self._bad_entries:
+        if replica.is_only_voter and (replica.has_damage or replica.healing.damaged):
+            return Repair.NO_COPY
+        if replica.has_damage:
             return Repair.WAITING
+        if replica.healing.damaged:
+            return Repair.REBUILDING
+        if group in self._cases:  # its log has a damaged entry
+            return Repair.WAITING
+        if replica.failed:  # nothing was repaired
+            return finding.repair
         if self.files_suspect:  # after a crash in the middle of a rebuild, the old data may still be in place
             return finding.repair
         return Repair.REBUILT if finding.repair == Repair.REBUILDING else Repair.CLEARED

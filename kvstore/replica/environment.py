@@ -109,8 +109,8 @@ class WorkLists:
     """The replica has stopped. Filled by `Replica.fail`; drained by host/core."""
     damaged: dict[int, DamagedRecord] = field(default_factory=dict)
     """A read met damage. Filled by `Replica.report_damage`; drained by host/repair."""
-    witnesses: dict[int, None] = field(default_factory=dict)
-    """The replica has become a witness. Filled by `Replica.stop`; drained by host/repair."""
+    changed: dict[int, None] = field(default_factory=dict)
+    """The replica's condition has changed. Filled by `Replica.on_event`; drained by host/repair."""
     held: dict[int, None] = field(default_factory=dict)
     """A CommitMerge waits for the local source. Filled and drained by `Replica.note_held`; host/core retries them."""
     behind: dict[int, None] = field(default_factory=dict)

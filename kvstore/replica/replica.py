@@ -3,8 +3,7 @@
 The router queues writes with `stage_write`, and reads through read_path.py. In each iteration the host calls `propose`,
 starts the Ready's log writes and messages, and then applies its committed entries (apply.py) while disk and peers work.
 
-A replica that damage in its state has stopped remains a *witness*. It serves and applies nothing, but its log is
-intact, so it still votes, stores entries and can lead long enough to pass them on. The majority may depend on it.
+Damage and other faults change its `condition` (condition.py).
 
 Invariant: range and shard epoch are checked when a write is staged and again when it is applied.
 Invariant: a witness's state never changes. Only its Raft core moves on, so `raw.applied` says nothing about the state.
@@ -36,6 +35,7 @@ from kvstore.operations.two_phase import Prepare
 from kvstore.replica import admin_command
 from kvstore.replica.backlog import HEAVY_COST, lane_of
 from kvstore.replica.bulk_reads import BulkReads
+from kvstore.replica.condition import AWAITING_REBUILD, RUNNING, Condition, Event, after
 from kvstore.replica.countdown import Countdown
 from kvstore.replica.environment import Environment, Instant
 from kvstore.replica.frames import check_features, command_of, long_probe_ration, weigh
@@ -77,10 +77,10 @@ class Replica:
     # With over 30 attributes, CPython would give each replica a hash table of its own. Only tests use `__dict__`.
     __slots__ = (
         "__dict__", "_deposed_at_ms", "_freezing", "_held_at_ms", "_leader_term", "_led", "_probes", "_route_touched",
-        "_routed", "backup_failed", "bulk_reads", "committed", "corrupt", "countdown", "environment", "failed", "group",
-        "has_damage", "healing", "installing", "large_results", "leaders_seen", "lease_clock", "loading", "lock_waits",
-        "log", "maintainer", "node_of", "on_empty_entry", "operations_read", "peers_gone", "proposals", "raw", "reads",
-        "removed", "removed_at_ms", "replica_id", "settled_as", "splits", "stamps", "starting", "state", "witness",
+        "_routed", "bulk_reads", "committed", "condition", "countdown", "environment", "failed", "group", "healing",
+        "installing", "large_results", "leaders_seen", "lease_clock", "loading", "lock_waits", "log", "maintainer",
+        "node_of", "on_empty_entry", "operations_read", "peers_gone", "proposals", "raw", "reads", "removed",
+        "removed_at_ms", "replica_id", "settled_as", "splits", "stamps", "starting", "state",
     )  # fmt: skip
 
     countdown: Countdown  # exists once there is a state
@@ -115,11 +115,8 @@ class Replica:
         self.healing = Healing(log.identity)
         self.stamps = StampClock(0 if state is None else state.stamp, environment.clock.boot_ms())
         self.node_of: dict[int, str] = {}  # replica id -> node id, from the descriptor and from message senders
-        self.failed = ""  # why the replica stopped; "" while it runs
-        self.corrupt = False  # stopped with bad data; rebuilt once another replica leads
-        self.witness = False  # stopped, but its Raft core runs on
-        self.has_damage = False  # it may still run, but reads go elsewhere unless it leads; see host/repair
-        self.backup_failed = False  # a backup has met that damage
+        self.condition = Condition.SOUND  # only `on_event` changes it
+        self.failed = ""  # why the replica stopped; "" exactly while its condition is one of RUNNING
         self.removed = False  # no longer a member; the host will destroy it
         self.removed_at_ms = 0  # boot clock
         self.peers_gone = False  # a peer reported that it destroyed its replica of this group
@@ -149,6 +146,20 @@ class Replica:
     def is_leader(self) -> bool:
         """False for a stopped replica, whatever role its Raft core last had."""
         return self.raw.role == _LEADER and not self.failed
+
+    @property
+    def witness(self) -> bool:
+        return self.condition is Condition.WITNESS
+
+    @property
+    def corrupt(self) -> bool:
+        """Whether it has stopped, and is rebuilt once another replica leads."""
+        return bool(self.failed) and self.has_damage
+
+    @property
+    def has_damage(self) -> bool:
+        """If so, reads go elsewhere unless it leads."""
+        return self.condition in AWAITING_REBUILD
 
     @property
     def runs_raft(self) -> bool:
@@ -569,7 +580,7 @@ class Replica:
         self.note_held(False)
         self.lock_waits.end_all()
         self.state = state
-        self.has_damage = self.backup_failed = False
+        self.on_event(Event.DAMAGE_GONE)
         self.note_locks()
         self.countdown = Countdown(state.timers, self.environment.clock, self.environment.timer_pool)
         self.lease_clock = LeaseClock(state, self.environment)
@@ -579,11 +590,40 @@ class Replica:
 
     # -- stopping ---------------------------------------------------------------------------------------------------
 
-    def fail(self, reason: str, *, witness: bool = False) -> None:
-        """Stop this replica. The node and its other replicas keep running."""
-        logger.error("group %d: the replica is stopped: %s", self.group, reason)
-        self.environment.work.stopped.append(self.group)
-        self.stop(f"this replica was stopped: {reason}", reason=reason, witness=witness)
+    def on_event(self, event: Event, reason: str = "", message: str = "") -> None:
+        """Change the condition. If the replica stops, `reason` says why, and waiting requests end with `message`."""
+        before, self.condition = self.condition, after(self.condition, event)
+        if self.condition is before:
+            return
+        work = self.environment.work
+        work.changed[self.group] = None
+        if self.condition in RUNNING:
+            return
+        assert reason
+        self.failed = reason
+        self.loading = None
+        self._route_touched = True
+        if self.witness:
+            work.behind[self.group] = None  # the applier passes over what is committed
+        else:
+            self.committed.clear()
+        self.note_held(False)
+        self.end_requests(message or reason)
+
+    def stop(self, message: str) -> None:
+        """End all waiting requests and refuse new ones."""
+        self.on_event(Event.STOP, message)
+
+    def fail(self, reason: str, event: Event = Event.STOP) -> None:
+        """Stop this replica because of a fault. The node and its other replicas keep running."""
+        if after(self.condition, event) is not self.condition:
+            logger.error("group %d: the replica is stopped: %s", self.group, reason)
+            self.environment.work.stopped.append(self.group)
+            self.on_event(event, reason, f"this replica was stopped: {reason}")
+
+    def stop_for_rebuild(self, reason: str, *, witness: bool = False) -> None:
+        """Stop serving. The host drops the data only after it has heard from another leader."""
+        self.fail(reason, Event.STATE_UNUSABLE if witness else Event.LOG_UNUSABLE)
 
     def mark_corrupt(self, error: DamagedRecord, *, in_log: bool = False) -> None:
         """Stop because stored data failed a check. The replica is rebuilt once another one leads."""
@@ -593,31 +633,11 @@ class Replica:
 
     def report_damage(self, error: DamagedRecord) -> None:
         """Schedule a rebuild, and keep running until then. For damage that no log entry has run into."""
-        self.has_damage = True
+        self.on_event(Event.DAMAGE_FOUND)
         self.environment.metrics.damaged_records += 1
         reported = self.environment.work.damaged
         if self.group not in reported or isinstance(error, FileDamaged):
             reported[self.group] = error
-
-    def stop_for_rebuild(self, reason: str, *, witness: bool = False) -> None:
-        """Stop serving. The host drops the data only after it has heard from another leader."""
-        if not self.failed or (self.witness and not witness):
-            self.fail(reason, witness=witness)
-        self.corrupt = True
-
-    def stop(self, message: str, *, reason: str = "", witness: bool = False) -> None:
-        """End all waiting requests and refuse new ones."""
-        self.failed = reason or message
-        self.witness = witness
-        self.loading = None
-        self._route_touched = True
-        if witness:
-            self.environment.work.witnesses[self.group] = None
-            self.environment.work.behind[self.group] = None  # the applier passes over what is committed
-        else:
-            self.committed.clear()
-        self.note_held(False)
-        self.end_requests(message)
 
     def end_requests(self, message: str) -> None:
         """End all waiting requests, because this replica will not apply their entries."""

@@ -75,7 +75,7 @@ class RebuildChecks:
 
     async def _has_damage(self, *, shard: int) -> calls.Damage:
         replica = self._host.core.replicas.get(shard)
-        return calls.Damage(replica is not None and (replica.has_damage or replica.witness))
+        return calls.Damage(replica is not None and replica.has_damage)
 
     # -- on the leader ----------------------------------------------------------------------------------------------
 

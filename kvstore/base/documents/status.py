@@ -142,6 +142,9 @@ class ReplicaStatus(TypedDict):
     id: Annotated[Count, about("The shard's id.")]
     replica_id: Count
     role: Annotated[str, about("leader, follower, candidate, pre-candidate, learner or failed.")]
+    condition: NotRequired[
+        Annotated[str, since("0.6", "sound, damaged, witness, corrupt, diverged or stopped.", always=False)]
+    ]
     problem: Annotated[str, about("Why the replica has stopped; empty while it runs.")]
     witness: NotRequired[Annotated[bool, since("0.5", "It has stopped applying, but still votes.", always=False)]]
     term: Count
