@@ -64,7 +64,7 @@ BUGS = (
         name="damaged-leader-stays",
         says="A leader whose scrub finds damage keeps its leadership, so its replica is never rebuilt.",
         seen="classic (a repair that waits for an event that nothing causes)",
-        patches=(Edit("kvstore.host.repair:Repairs._advance", "self._hand_over(replica, now_ms)", "pass"),),
+        patches=(Edit("kvstore.host.repair:Repairs._advance", "self._hand_over(case, now_ms)", "pass"),),
         world=Store("idempotence", ("bad-page",), {**_ON_DISK, "nodes": 3}, _DATA_PAGES + _ON_A_LEADER + _NO_CHECKS),
     ),
 )
