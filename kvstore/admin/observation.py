@@ -150,11 +150,12 @@ class Observation:
         ]
 
     async def run(self) -> None:
-        """Update the event log and the health counts until cancelled."""
+        """Update the event log, the health counts and who follows, until cancelled."""
         try:
             while True:
                 self.look()
                 self.health.sample()
+                self._host.following.look()
                 await asyncio.sleep(LOOK_SECONDS)
         finally:
             self._census.cancel()

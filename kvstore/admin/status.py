@@ -96,7 +96,8 @@ class NodeStatus:
     def _replica_status(self, replica: Replica) -> documents.ReplicaStatus:
         raw = replica.raw
         leader = self._environment.address_of(replica.leader_node)
-        return {
+        astray = self._host.following.astray(replica)
+        status: documents.ReplicaStatus = {
             "id": replica.group,
             "replica_id": replica.replica_id,
             "role": replica.role_name.replace("_", "-"),
@@ -111,7 +112,13 @@ class NodeStatus:
             "first_index": replica.log.first_index(),
             "damaged": replica.healing.damaged,
             "revision": replica.state.revision if replica.state else 0,
+            "following": replica.replica_id not in astray,
         }
+        if replica.is_leader:
+            status["peers"] = self._host.following.peers(replica, astray)
+        elif replica.removed or self._router.route_of(replica.group) is None:
+            status["retired"] = True
+        return status
 
     def shards(self) -> list[documents.Shard]:
         return [

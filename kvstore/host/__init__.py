@@ -10,7 +10,7 @@ Read core.py and driver.py first; kvstore/replica covers a single group. The oth
     storage       flush, defrag, backup, backup_source, hashes
     damage        scrub, file_watch, repair, rollback
     faults        fail_stop; health, with probation, round_trips and abdication
-    metrics       gauges
+    reports       gauges, following
 
 Damage is found by a read, by apply or by the scrub, which reads both files in the background. Each of them reports an
 event to the replica, whose condition follows from one table (replica/condition). repair.py then takes these steps:

@@ -25,6 +25,7 @@ from kvstore.host.commit_piggyback import PERIOD_SECONDS
 from kvstore.host.core import HostCore, Persisted, removal_linger_ms
 from kvstore.host.fail_stop import FailStopGuard
 from kvstore.host.flush import Flusher
+from kvstore.host.following import Following
 from kvstore.host.health import HealthMonitor
 from kvstore.host.keyspace_purge import KeyspacePurge
 from kvstore.host.lifecycle import Lifecycle
@@ -77,6 +78,7 @@ class HostDriver:
         self.snapshots = Snapshots(self.core, environment, self.lifecycle, self.flusher, self.schedule_iteration)
         self.purge = KeyspacePurge(self.lifecycle, self.snapshots)
         self.health = HealthMonitor(self.core, self.flusher, self._send_vitals, self._on_health_change)
+        self.following = Following(self.core.replicas, environment)
         self.repairs = Repairs(self.core, self.lifecycle, on_fatal)
         self.on_fatal = on_fatal
         self._observer: HostObserver | None = None

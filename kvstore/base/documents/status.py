@@ -1,5 +1,6 @@
 """What a node says about itself: its status, and the answers to probes."""
 
+from enum import StrEnum
 from typing import Annotated, NotRequired, TypedDict
 
 from kvstore.base.damage import Repair
@@ -138,6 +139,21 @@ class RecoverySummary(TypedDict):
     shards: list[Count]
 
 
+class Pace(StrEnum):
+    FOLLOWING = "following"
+    BEHIND = "behind"
+    SILENT = "silent"
+
+
+class Peer(TypedDict):
+    """Another replica, as its leader sees it."""
+
+    node: str
+    replica_id: Count
+    voter: bool
+    pace: Annotated[str, one_of(Pace)]
+
+
 class ReplicaStatus(TypedDict):
     id: Annotated[Count, about("The shard's id.")]
     replica_id: Count
@@ -155,6 +171,13 @@ class ReplicaStatus(TypedDict):
     first_index: Count
     damaged: Annotated[bool, about("It has lost part of its log, and does not vote until it has caught up.")]
     revision: Count
+    following: NotRequired[
+        Annotated[bool, since("0.6", "False once it has been out of step with a leader for seconds.", always=False)]
+    ]
+    peers: NotRequired[Annotated[list[Peer], since("0.6", "Only a leader lists them.", always=False)]]
+    retired: NotRequired[
+        Annotated[bool, since("0.6", "Present if it or its shard is gone, and it awaits its deletion.", always=False)]
+    ]
 
 
 class Status(TypedDict):

@@ -1,0 +1,268 @@
+"""The cluster's one verdict, as a pure function of the nodes' records. docs/verdict.md defines it.
+
+Nodes call it for the dashboard and GET /v1/verdict, and kvctl calls it with the records that it has fetched.
+
+Invariant: a verdict is healthy only if every member gave its record, and every voter follows its shard's leader.
+Invariant: records are taken at different moments, so their indexes and terms are not compared. Each node says who has
+           been out of step on its own clock (host/following). Only records older than 0.6 leave no other way.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from typing import NamedTuple
+
+from kvstore.base import documents
+from kvstore.base.damage_text import unrepaired_shards
+from kvstore.base.documents.status import Pace, Peer
+from kvstore.base.documents.verdict import Fault, Verdict, VerdictReason, VerdictState
+from kvstore.base.health import Ailment
+from kvstore.base.ids import META_SHARD
+
+LAG_ENTRIES = 1_000  # well above the normal lag of a busy follower
+NAMED_MAX = 6  # shards in a text
+OUTAGES = frozenset({Fault.NO_LEADER, Fault.NO_QUORUM, Fault.NO_REPLICA})
+
+_Held = list[tuple[str, documents.ReplicaStatus]]  # one shard's replicas, each with its node's name
+
+
+class Absent(NamedTuple):
+    """A member whose record is missing."""
+
+    name: str
+    node_id: str | None = None
+    is_alive: bool = False  # the cluster calls it alive, and it was only too slow or out of the caller's reach
+    why: str = ""
+
+
+class Routed(NamedTuple):
+    """A shard according to a routing table."""
+
+    leader: str | None  # the last that was known
+    voters: Sequence[str]
+
+
+def judge(
+    statuses: Sequence[documents.Status],
+    absent: Sequence[Absent] = (),
+    routes: Mapping[int, Routed] | None = None,
+    *,
+    knows_members: bool = True,
+) -> Verdict:
+    """Each member is in `statuses` or in `absent`. `routes` adds the shards that only absent members hold, and the
+    voters that a leader older than 0.6 does not list."""
+    answered = {status["name"] for status in statuses}
+    # A replaced member may still be listed beside its successor.
+    missing = {one.name: one for one in absent if one.name not in answered}
+    shards = _Shards(statuses, missing, routes or {})
+    reasons = [*_of_absent(missing.values(), statuses), *_of_nodes(statuses), *shards.reasons()]
+    if names := incomplete_keyspaces(statuses):
+        reasons.append(_reason(Fault.NO_REPLICA, f"keys without a running replica: keyspace {', '.join(names)}"))
+    if not knows_members:
+        reasons.append(_reason(Fault.UNCHECKED, "not checked: the member list"))
+    order: list[str] = list(Fault)
+    reasons.sort(key=lambda one: (order.index(one["kind"]), one["nodes"]))
+    kinds = {one["kind"] for one in reasons}
+    if kinds & OUTAGES:
+        state = VerdictState.UNAVAILABLE
+    elif kinds - {Fault.UNCHECKED}:
+        state = VerdictState.DEGRADED
+    else:
+        state = VerdictState.UNKNOWN if kinds else VerdictState.HEALTHY
+    text = f"{_counted(len(answered) + len(missing), 'node')}, {_counted(len(shards.held), 'shard')}, {state}"
+    return {"state": state.value, "text": text, "reasons": reasons, "unreached": sorted(missing)}
+
+
+def _reason(kind: Fault, text: str, nodes: Iterable[str] = (), shards: Iterable[int] = ()) -> VerdictReason:
+    return {"kind": kind.value, "text": text, "nodes": sorted(nodes), "shards": sorted(shards)}
+
+
+# -- nodes
+
+
+def _of_absent(absent: Iterable[Absent], statuses: Sequence[documents.Status]) -> Iterator[VerdictReason]:
+    replacing, down = [], []
+    for one in absent:
+        if is_replacing(one.node_id, statuses):
+            replacing.append(one.name)
+        elif one.is_alive:
+            yield _reason(Fault.UNCHECKED, f"no details of {one.name}: {one.why}", [one.name])
+        else:
+            down.append(one.name)
+    yield from _listed(Fault.DOWN, "not answering", down)
+    yield from _listed(Fault.REPLACING, "replacing a lost data directory", replacing)
+
+
+def _of_nodes(statuses: Sequence[documents.Status]) -> Iterator[VerdictReason]:
+    for status in statuses:
+        ailments = reasons_of(status)
+        if "state" not in status.get("health", {}):  # before 0.5, these two flags are all that a node tells
+            flags = {Ailment.DISK_FULL: status["disk_full"], Ailment.SLOW_LOG: status.get("disk_slow")}
+            texts = {Ailment.DISK_FULL: "its disk is nearly full", Ailment.SLOW_LOG: "its disk is slow"}
+            ailments = {kind: texts[kind] for kind, is_set in flags.items() if is_set}
+        if ailments:
+            kind = Fault.DISK_FULL if Ailment.DISK_FULL in ailments else Fault.UNHEALTHY
+            text = f"{titled(status['name'], status.get('host'))} is unhealthy: {'; '.join(ailments.values())}"
+            yield _reason(kind, text, [status["name"]])
+    damaged = [one["name"] for one in statuses if unrepaired_shards(one.get("disk"))]
+    isolated = [one["name"] for one in statuses if one.get("isolated")]  # it cannot tell who is at fault
+    swollen = [one["name"] for one in statuses if is_beyond_budget(one)]
+    yield from _listed(Fault.DAMAGE, "awaiting a repair", damaged)
+    yield from _listed(Fault.ISOLATED, "hearing none of their peers", isolated)
+    yield from _listed(Fault.MEMORY, "beyond the memory budget", swollen)
+
+
+def _listed(kind: Fault, text: str, names: Sequence[str]) -> Iterator[VerdictReason]:
+    if names:
+        yield _reason(kind, f"{text}: {', '.join(sorted(names))}", names)
+
+
+def reasons_of(node: documents.Status | documents.NodeRow) -> dict[str, str]:
+    """The texts of a node's health record, by kind."""
+    health = node.get("health")
+    return {one["kind"]: one["text"] for one in health.get("reasons", ())} if health else {}
+
+
+def is_replacing(node_id: str | None, statuses: Iterable[documents.Status]) -> bool:
+    """Whether the member runs but does not answer, because it waits to replace its lost data directory."""
+    return any(node_id in status.get("replacing", ()) for status in statuses)
+
+
+def is_beyond_budget(status: documents.Status) -> bool:
+    return "memory" in status and 0 < status["memory"]["budget_bytes"] < (status["memory"]["used_bytes"] or 0)
+
+
+def incomplete_keyspaces(statuses: Iterable[documents.Status]) -> list[str]:
+    """The keyspaces that every node reports as incomplete. One node's routes may only be late."""
+    reports = [set(status["incomplete_keyspaces"]) for status in statuses if "incomplete_keyspaces" in status]
+    return sorted(set.intersection(*reports)) if reports else []
+
+
+# -- shards
+
+
+class _Shards:
+    """Judges each shard by its leader's record and by those of its other replicas."""
+
+    def __init__(
+        self, statuses: Sequence[documents.Status], absent: Mapping[str, Absent], routes: Mapping[int, Routed]
+    ) -> None:
+        self._routes = routes
+        self._answered = {status["name"] for status in statuses}
+        self._unchecked = {name for name, one in absent.items() if one.is_alive}
+        self._down = absent.keys() - self._unchecked
+        self._astray: dict[tuple[str, str], list[int]] = {}  # shards, by node and cause
+        # While every member answers, a route without a replica is only out of date.
+        self.held: dict[int, _Held] = {shard: [] for shard in (META_SHARD, *(routes if absent else ()))}
+        for status in statuses:
+            for replica in status["shards"]:
+                if not replica.get("retired"):
+                    self.held.setdefault(replica["id"], []).append((status["name"], replica))
+
+    def reasons(self) -> Iterator[VerdictReason]:
+        outages: dict[Fault | None, list[int]] = {}
+        for shard, held in self.held.items():
+            outages.setdefault(self._judge(shard, held), []).append(shard)
+        for kind, text in ((Fault.NO_LEADER, "without a leader"), (Fault.NO_QUORUM, "without a quorum")):
+            if shards := sorted(outages.get(kind, ())):
+                nodes = {name for shard in shards for name, _ in self.held[shard]}
+                yield _reason(kind, f"{text}: {shards_text(shards)}", nodes, shards)
+        for (name, cause), shards in sorted(self._astray.items()):
+            text = f"{name} does not follow in {shards_text(sorted(shards))}: {cause}"
+            yield _reason(Fault.NOT_FOLLOWING, text, [name], shards)
+
+    def _judge(self, shard: int, held: _Held) -> Fault | None:
+        """Notes the replicas that do not follow, and returns why the shard does not serve, if so."""
+        claims = [one for one in held if one[1]["role"] == "leader"]
+        if not claims:
+            for name, replica in held:
+                self._note(shard, name, _condition(replica))
+            return None if self._may_have_leader(shard, held) else Fault.NO_LEADER
+        name, leader = max(claims, key=lambda one: one[1]["term"])
+        self._note(shard, name, _own_cause(leader))
+        records = {(node, replica["replica_id"]): replica for node, replica in held}
+        voters = votes = 1
+        for peer in leader["peers"] if "peers" in leader else self._older_peers(name, leader, held):
+            own = records.get((peer["node"], peer["replica_id"]))
+            is_down = peer["node"] in self._down
+            cause = "its node does not answer" if is_down else (own and _own_cause(own)) or _PACES.get(peer["pace"])
+            self._note(shard, peer["node"], cause)
+            if peer["voter"]:
+                voters += 1
+                votes += not is_down and peer["pace"] != Pace.SILENT and (own is None or _votes(own))
+        return None if 2 * votes > voters else Fault.NO_QUORUM
+
+    def _note(self, shard: int, name: str, cause: str | None) -> None:
+        if cause and (shards := self._astray.setdefault((name, cause), []))[-1:] != [shard]:
+            shards.append(shard)
+
+    def _may_have_leader(self, shard: int, held: _Held) -> bool:
+        """For a shard that no record claims to lead: its leader was not asked, or it is just changing leaders."""
+        if not held:
+            route = self._routes.get(shard)
+            return bool(self._unchecked) and (route is None or route.leader in self._unchecked)
+        term = max(replica["term"] for _, replica in held)
+        if any(replica["term"] == term and replica["leader"] in self._unchecked for _, replica in held):
+            return True
+        voters = [replica for _, replica in held if replica["role"] != "learner"]
+        return not self._down and bool(voters) and all(one.get("following") and _votes(one) for one in voters)
+
+    def _older_peers(self, name: str, leader: documents.ReplicaStatus, held: _Held) -> Iterator[Peer]:
+        """What a leader older than 0.6 would say, as far as the other records and the route show it."""
+        route = self._routes.get(leader["id"])
+        for node, replica in held:
+            if node != name:
+                is_voter = replica["role"] != "learner" and (route is None or node in route.voters)
+                is_behind = is_voter and abs(leader["applied"] - replica["applied"]) > LAG_ENTRIES
+                pace = Pace.BEHIND if is_behind else Pace.FOLLOWING
+                yield {"node": node, "replica_id": replica["replica_id"], "voter": is_voter, "pace": pace}
+        holders = {node for node, _ in held}
+        for node in route.voters if route else ():
+            if node not in holders:
+                is_member = node in self._answered or node in self._unchecked
+                pace = Pace.FOLLOWING if is_member else Pace.SILENT
+                yield {"node": node, "replica_id": 0, "voter": True, "pace": pace}
+
+
+_PACES: Mapping[str, str] = {
+    Pace.BEHIND: "it lacks entries of the leader's log",
+    Pace.SILENT: "it does not answer the leader",
+}
+
+
+def _condition(replica: documents.ReplicaStatus) -> str | None:
+    """What is wrong with the replica itself, if anything."""
+    if (condition := replica.get("condition", "sound")) != "sound":
+        return f"its replica is {'a witness' if condition == 'witness' else condition}"
+    if replica["problem"]:
+        return "its replica is stopped"
+    return "it has lost part of its log" if replica["damaged"] else None
+
+
+def _own_cause(replica: documents.ReplicaStatus) -> str | None:
+    """Why the replica does not follow, by its own record."""
+    if (condition := _condition(replica)) or replica.get("following", True):
+        return condition
+    return "it has not applied the leader's entries" if replica["leader"] else "it knows no leader"
+
+
+def _votes(replica: documents.ReplicaStatus) -> bool:
+    return not replica["damaged"] and (not replica["problem"] or replica.get("witness", False))
+
+
+# -- words
+
+
+def shards_text(shards: Sequence[int]) -> str:
+    if len(shards) == 1:
+        return f"shard {shards[0]}"
+    named = ", ".join(map(str, shards[:NAMED_MAX]))
+    return f"{len(shards):,} shards ({named}{', ...' if len(shards) > NAMED_MAX else ''})"
+
+
+def titled(name: str, host: str | None) -> str:
+    return f"{name} on host {host}" if host else name
+
+
+def _counted(number: int, noun: str) -> str:
+    return f"{number:,} {noun}{'' if number == 1 else 's'}"
