@@ -19,8 +19,7 @@ from pathlib import Path
 import msgspec
 
 from kvstore.meta.policy import Policy
-from kvstore.storage.small_files import replace_file
-from kvstore.system.bounded_reads import read_bounded
+from kvstore.storage.small_files import read_file, replace_file
 
 logger = logging.getLogger(__name__)
 
@@ -64,22 +63,28 @@ class PolicyCache:
 
     def _load(self) -> Policy | None:
         """Take the newer of the two files, and repair the other. Without the first, the second may be outdated."""
-        if self._path is None or not self._path.exists():
+        if self._path is None:
             return None
-        found = {path: self._read(path) for path in _both(self._path)}
+        contents: dict[Path, bytes | None] = {}
+        for path in _both(self._path):
+            try:
+                contents[path] = read_file(path)
+            except OSError as error:
+                logger.warning("ignoring %s: %s", path, error.strerror)
+        if contents.get(self._path, b"") is None:
+            return None
+        found = {path: self._decode(path, data) for path, data in contents.items() if data is not None}
         policy = max((one for one in found.values() if one is not None), key=lambda one: one.version, default=None)
-        self.damaged = [path.name for path, one in found.items() if one is None and policy and path.exists()]
-        if policy is not None and self._repairs and any(one != policy for one in found.values()):
+        self.damaged = [path.name for path, one in found.items() if one is None and policy]
+        if policy is not None and self._repairs and any(found.get(path) != policy for path in contents):
             self._save(policy)
         return policy
 
-    def _read(self, path: Path) -> Policy | None:
-        with contextlib.suppress(OSError, msgspec.DecodeError):
-            data = read_bounded(path)
+    def _decode(self, path: Path, data: bytes) -> Policy | None:
+        with contextlib.suppress(msgspec.DecodeError):
             if data[:32] == self._checksum(data[32:]):
                 return msgspec.msgpack.decode(data[32:], type=Policy)
-        if path.exists():
-            logger.warning("ignoring %s: it is damaged or belongs to another cluster", path)
+        logger.warning("ignoring %s: it is damaged or belongs to another cluster", path)
         return None
 
     def _save(self, policy: Policy) -> None:

@@ -15,7 +15,7 @@ from kvstore.base.damage import NO_SHARD, DiskHealth, Finding, Repair, ScrubProg
 from kvstore.base.errors import DamagedRecord
 from kvstore.storage import records
 from kvstore.storage.file_check import Rewrite
-from kvstore.system.bounded_reads import read_bounded
+from kvstore.storage.small_files import read_file
 from kvstore.system.private_files import create_private
 
 logger = logging.getLogger(__name__)
@@ -34,11 +34,12 @@ def load_health(path: Path | None, wall_ms: Callable[[], int]) -> DiskHealth:
     if path is None:
         return health
     try:
-        stored = records.decode_struct(_KEY, read_bounded(path), _Stored)
-        health.findings, health.scrub = stored.findings, stored.scrub
-    except FileNotFoundError:
-        pass
-    except (OSError, DamagedRecord) as error:
+        if (data := read_file(path)) and any(data):  # a power cut can leave it empty, or full of zeros
+            stored = records.decode_struct(_KEY, data, _Stored)
+            health.findings, health.scrub = stored.findings, stored.scrub
+    except OSError as error:
+        logger.warning("can't read the earlier findings in %s: %s", path, error)
+    except DamagedRecord as error:
         logger.warning("%s is damaged, and its earlier findings are lost: %s", path, error)
         health.add(path.name, NO_SHARD, "the earlier findings are lost", Repair.REWRITTEN)
         _save(path, health)

@@ -13,6 +13,7 @@ import msgspec
 from kvstore.base import documents
 from kvstore.operations.two_phase import KeyRange
 from kvstore.system.bounded_reads import read_bounded
+from kvstore.system.presence import is_absent
 from kvstore.system.private_files import create_private
 
 NAMED_MAX = 8  # in a message; the fields have the rest
@@ -75,7 +76,8 @@ def save_report(directory: Path, report: Report) -> None:
 
 
 def report_paths(directory: Path) -> list[Path]:
-    return sorted(directory.glob(_REPORTS))
+    """Raises OSError."""
+    return [] if is_absent(directory) else sorted(path for path in directory.iterdir() if path.match(_REPORTS))
 
 
 def read_report(path: Path) -> Report:
@@ -103,4 +105,6 @@ class OpenReports:
             }
 
     def summaries(self) -> list[documents.RecoverySummary]:
-        return [summary for path, summary in self._summaries.items() if path.exists()]
+        with contextlib.suppress(OSError):  # a report stays open until it is seen to be gone
+            return [summary for path, summary in self._summaries.items() if not is_absent(path)]
+        return list(self._summaries.values())

@@ -14,6 +14,7 @@ import contextlib
 import dataclasses
 import os
 import shutil
+import stat
 import tempfile
 from collections.abc import AsyncIterator, Callable, Iterator
 from pathlib import Path
@@ -22,6 +23,7 @@ from kvstore.base.errors import StartRefused
 from kvstore.base.limits import MIB
 from kvstore.recovery.ownership import keeping_owner
 from kvstore.recovery.survey import NotUsable, StoppedNode, require_data_directory, stopped_node
+from kvstore.system.presence import is_absent
 
 SPARE_BYTES = 64 * MIB  # for replaying the journal
 
@@ -52,15 +54,18 @@ def _copied(path: Path, warn: Callable[[str], None]) -> Iterator[Path]:
     with contextlib.ExitStack() as stack:
         try:
             stack.callback(os.close, lock_directory(path))
-            files = [one for name in OWN_FILES for one in (path / name, *(path / name).glob("*"))]
-            files = [one for one in files if one.is_file() and one.name not in KEPT_FILES]
+            own = [path / name for name in OWN_FILES if not is_absent(path / name)]
+            folders = [one for one in own if stat.S_ISDIR(one.stat().st_mode)]
+            files = [*own, *(one for folder in folders for one in folder.iterdir() if one.name not in KEPT_FILES)]
+            files = [one for one in files if stat.S_ISREG(one.stat().st_mode)]
             sizes = [one.stat().st_size for one in files]
             needed = sum(sizes) + max(sizes) + SPARE_BYTES  # a file may have to be rewritten
             if shutil.disk_usage(tempfile.gettempdir()).free >= needed:
                 opened = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="kvctl-recover-")))
+                for folder in folders:
+                    (opened / folder.name).mkdir()
                 for file in files:
-                    (target := opened / file.relative_to(path)).parent.mkdir(exist_ok=True)
-                    shutil.copyfile(file, target)
+                    shutil.copyfile(file, opened / file.relative_to(path))
             else:
                 remedy = f"set TMPDIR to a directory with {needed // MIB + 1:,} MiB free"
                 if problems := check_file(path / LOG) or check_file(path / STATE):

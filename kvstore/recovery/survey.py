@@ -103,9 +103,12 @@ def require_data_directory(path: Path) -> os.stat_result:
     """Return the status of a file that belongs to the node's user."""
     from kvstore.storage import directory  # fails without POSIX, before the path is checked
 
-    if not (file := path / directory.FORMAT).exists():
-        raise NotUsable(f"{path} is not a kvstore data directory")
-    return file.stat()
+    try:
+        return (path / directory.FORMAT).stat()
+    except (FileNotFoundError, NotADirectoryError):
+        raise NotUsable(f"{path} is not a kvstore data directory") from None
+    except OSError as error:
+        raise NotUsable(f"{path} cannot be inspected: {error}") from None
 
 
 @contextlib.asynccontextmanager

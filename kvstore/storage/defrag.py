@@ -24,7 +24,7 @@ import lmdb
 from kvstore.base.errors import DiskFull, KVError, StartRefused, StorageFault, Unavailable
 from kvstore.base.limits import JOURNAL_BYTES_MAX, MIB
 from kvstore.storage.disk_watch import disk_space
-from kvstore.storage.errors import FileDamaged
+from kvstore.storage.errors import UNREADABLE, FileDamaged
 from kvstore.storage.file_check import damaged_records
 from kvstore.storage.held_path import HeldPath
 from kvstore.storage.inventory.blocks import Layout
@@ -79,6 +79,8 @@ class DefragJob:
         except (OSError, lmdb.Error) as error:
             if limit := explain_limit(error, self._folder.parent):
                 self._error = Unavailable(f"can't copy {path}: {limit}")
+            elif isinstance(error, OSError) and error.errno not in UNREADABLE:
+                self._error = Unavailable(f"can't copy {path}: {error}")
             else:
                 self._error = CopyDamaged(f"can't copy {path}, which may be damaged; see `kvctl doctor`: {error}")
         finally:

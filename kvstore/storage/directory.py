@@ -15,6 +15,8 @@ Invariant: at most one node has the directory open, even within one process.
 Invariant: once FORMAT exceeds FORMAT_VERSION_RUNNING, it is never lowered.
 Invariant: if FORMAT exists, both environments must have its id. Otherwise the directory is lost, not new: its replicas
            may have voted, so it never serves under its old ids. `lost_copies` keeps it for inspection.
+Invariant: it counts as lost only for what was seen in it. An error in looking, or a `log` or `state` that may be an
+           unmounted disk, refuses the start and changes nothing.
 """
 
 from __future__ import annotations
@@ -31,7 +33,8 @@ from pathlib import Path
 
 import lmdb
 
-from kvstore.base.errors import DamagedRecord, StartRefused
+from kvstore.base.damage import JOURNAL_FILE
+from kvstore.base.errors import DamagedRecord, StartedTooEarly, StartRefused
 from kvstore.base.limits import LMDB_MAP_BYTES
 from kvstore.base.versions import ClusterVersion, Feature
 from kvstore.storage import records
@@ -49,10 +52,11 @@ from kvstore.storage.format_file import (
     write_format,
 )
 from kvstore.storage.keys import NODE, STAMP, LogKind, log_key
-from kvstore.storage.lmdb_env import load_failure, open_environment
+from kvstore.storage.lmdb_env import LOCK_FILE, load_failure, open_environment
 from kvstore.storage.lmdb_file import DATA_FILE
 from kvstore.storage.suspect_marker import SUSPECT, SuspectMarker
 from kvstore.storage.syscalls import sync_path
+from kvstore.system.presence import is_absent
 from kvstore.system.private_files import FILE_MODE, make_private_directory
 
 __all__ = ["FORMAT", "DataDirectory", "DiskWatch"]
@@ -73,6 +77,7 @@ OWN_FILES = (FORMAT, FORMAT_COPY, LOG, STATE, "policy", "policy.copy", HEALTH, S
 """What belongs to one node id, and moves as a whole. FORMAT is first, so that a part is never taken for the whole."""
 
 _STAMP_KEYS = {LOG: log_key(NODE, LogKind.STAMP), STATE: STAMP}
+_STORE_FILES = (DATA_FILE, LOCK_FILE, Path(JOURNAL_FILE).name)  # how the names in LOG and STATE begin
 
 
 class DataDirectory:
@@ -134,11 +139,11 @@ class DataDirectory:
         unseen = "the process crashed again after a check had found nothing" if marker.crashed_again else ""
         for part in (LOG, STATE):
             folder, file = self.path / part, f"{part}/{DATA_FILE}"
-            if not (folder / DATA_FILE).exists():
+            if is_absent(folder / DATA_FILE):
                 raise DirectoryLost(f"{folder / DATA_FILE} is missing: the directory has lost its {part}", file=file)
             if not (folder / DATA_FILE).stat().st_size:
                 raise DirectoryLost(f"{folder / DATA_FILE} is empty: the directory has lost its {part}", file=file)
-            if (folder / STALE).exists():
+            if not is_absent(folder / STALE):
                 raise DirectoryLost(
                     f"{folder} was swapped in while the node was running, and may lack acknowledged writes; put the "
                     f"original back, or delete {folder / STALE} to accept the loss on a single node",
@@ -251,15 +256,35 @@ def _check(path: Path, map_bytes: int) -> Format:
     names = {name for name in os.listdir(path) if not name.startswith(LOST_PREFIX)}
     names -= {LOCK, RESERVE, SUSPECT, HEALTH, "lost+found"}
     if FORMAT in names:
+        for part in (LOG, STATE):
+            _require_mounted(path / part)
         return read_format(path, newest=FORMAT_VERSION)
     foreign = names - {LOG, STATE, *UNFINISHED_FILES, "REASON"}
     if foreign and MEMBER not in names:
         raise StartRefused(
             f"{path} is not a kvstore data directory: it contains {sorted(foreign)[0]!r}; choose another --data"
         )
-    for part in (LOG, STATE):
-        _remove_unfinished(path / part, map_bytes)
+    leftovers = [path / part for part in (LOG, STATE) if part in names]
+    if not all(_is_unfinished(folder, map_bytes) for folder in leftovers):
+        raise DirectoryLost(
+            f"{path / FORMAT} is missing but LMDB data exists: the directory was partly deleted", file=FORMAT
+        )
+    for folder in leftovers:
+        shutil.rmtree(folder)
     return Format(FORMAT_VERSION_AT_REST, _create(path, map_bytes))
+
+
+def _require_mounted(folder: Path) -> None:
+    """A folder or link without any of a store's files is what an unmounted disk looks like. Only the operator knows."""
+    if is_absent(folder):
+        return
+    with contextlib.suppress(FileNotFoundError):
+        if any(name.startswith(_STORE_FILES) for name in os.listdir(folder)):
+            return
+    raise StartedTooEarly(
+        f"{folder} has none of this node's files: mount its disk. If they are gone for good, remove that folder or "
+        "link, and the directory then counts as lost"
+    )
 
 
 def _check_stamp(folder: Path, stamp: str, part: str, map_bytes: int) -> None:
@@ -281,20 +306,15 @@ def _check_stamp(folder: Path, stamp: str, part: str, map_bytes: int) -> None:
         )
 
 
-def _remove_unfinished(folder: Path, map_bytes: int) -> None:
-    """Remove an environment left by an interrupted creation. It must hold nothing but the directory id."""
-    if not folder.exists():
-        return
-    if (folder / DATA_FILE).exists():
-        environment = open_environment(folder, map_bytes=map_bytes)
-        entries = environment.stat()["entries"]
-        environment.close()
-        if entries > 1:
-            raise DirectoryLost(
-                f"{folder.parent / FORMAT} is missing but LMDB data exists: the directory was partly deleted",
-                file=FORMAT,
-            )
-    shutil.rmtree(folder)
+def _is_unfinished(folder: Path, map_bytes: int) -> bool:
+    """Whether an interrupted creation has left this environment, which then holds nothing but the directory id."""
+    names = set(os.listdir(folder))
+    if names - {DATA_FILE, LOCK_FILE}:
+        return False
+    if DATA_FILE not in names:
+        return True
+    with open_environment(folder, map_bytes=map_bytes) as environment:
+        return environment.stat()["entries"] <= 1
 
 
 def _create(path: Path, map_bytes: int) -> str:

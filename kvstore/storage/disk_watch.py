@@ -20,6 +20,7 @@ from typing import Protocol
 
 from kvstore.base.limits import DISK_FREE_BYTES_MIN, DISK_FREE_FRACTION_MIN, DISK_RESERVE_BYTES, disk_free_bytes_min
 from kvstore.storage.syscalls import allocate
+from kvstore.system.presence import is_absent
 from kvstore.system.private_files import FILE_MODE
 
 logger = logging.getLogger(__name__)
@@ -94,7 +95,7 @@ class DiskWatch:
         elif available >= bound + margin:
             self.full = False
         if self.free_bytes < min(self._reserve_bytes, bound):
-            if self._reserve.exists():
+            if not is_absent(self._reserve):
                 logger.warning("the disk is full: releasing the reserve of %d bytes", self._reserve_bytes)
                 self._reserve.unlink()
         elif self._polls_until_retry:

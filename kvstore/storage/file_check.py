@@ -29,6 +29,7 @@ from kvstore.storage.lmdb_env import COPY_FILE, LOCK_FILE, open_environment
 from kvstore.storage.lmdb_file import DATA_FILE, readable_metas
 from kvstore.storage.lmdb_pages import BadPage, Leaves, Meta, PageFile, Tree, check_allocation
 from kvstore.storage.syscalls import sync_path
+from kvstore.system.presence import is_absent
 from kvstore.system.private_files import FILE_MODE
 
 logger = logging.getLogger(__name__)
@@ -90,7 +91,7 @@ def has_inventory(folder: Path) -> bool:
 
 def earlier_rewrite(folder: Path) -> Rewrite | None:
     """The damaged file that is still kept is the durable sign that shards may lack records."""
-    if not (folder / DAMAGED_FILE).exists():
+    if is_absent(folder / DAMAGED_FILE):
         return None
     return Rewrite(layout_of(folder).file, "it was rewritten before this start", None)
 
@@ -111,7 +112,7 @@ def repair_file(folder: Path, *, shared: bool, known: str = "") -> Rewrite | Non
     logger.error("%s is damaged: %s; copying its intact records to a new file", path, known)
     try:
         lost, exact = _copy_intact(folder, layout, shared=shared, reason=known)
-        unused = [name for name in KEPT_FILES if not (folder / name).exists()]
+        unused = [name for name in KEPT_FILES if is_absent(folder / name)]
         if (lost or not exact) and unused:
             os.link(path, folder / unused[0])
         (folder / LOCK_FILE).unlink(missing_ok=True)  # it holds the old file's transaction id
@@ -127,7 +128,7 @@ def retry_lost_records(folder: Path) -> None:
     """Take lost records from the damaged files that were kept, in case the disk can read them again. Call it after
     `repair_file`, and only for a file that no earlier release may have written to."""
     for name in KEPT_FILES:
-        if (folder / name).exists():
+        if not is_absent(folder / name):
             _refill_from(folder / name)
 
 

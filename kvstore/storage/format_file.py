@@ -8,7 +8,6 @@ Invariant: the copy is written first, so a newer release's format is never taken
 
 from __future__ import annotations
 
-import contextlib
 import re
 from pathlib import Path
 from typing import NamedTuple
@@ -18,8 +17,8 @@ from kvstore.base.damage import JOURNAL_FILE
 from kvstore.base.errors import StartRefused
 from kvstore.storage.errors import UNREADABLE
 from kvstore.storage.log.journal import BLOCK_BYTES, stamp_of
-from kvstore.storage.small_files import NEW_SUFFIX, replace_file
-from kvstore.system.bounded_reads import read_bounded
+from kvstore.storage.small_files import NEW_SUFFIX, read_file, replace_file
+from kvstore.system.presence import is_absent
 
 FORMAT = "FORMAT"
 FORMAT_COPY = "FORMAT.copy"
@@ -40,7 +39,9 @@ class Format(NamedTuple):
 
 def read_format(directory: Path, *, newest: int) -> Format:
     """Raises OSError, or StartRefused if the format is above `newest` or nothing can stand in for a damaged file."""
-    text, copy_text = _read(directory), _read_copy(directory)
+    text, copy_text = read_file(directory / FORMAT), _read_copy(directory)
+    if text is None:
+        raise StartRefused(f"{directory / FORMAT} is missing")
     found, copy = _parse(text), _parse(copy_text)
     damage = f"{directory / FORMAT} is damaged"
     if copy is not None:
@@ -90,28 +91,24 @@ def _parse(text: bytes) -> Format | None:
     return Format(int(found[1]), found[2].decode()) if found else None
 
 
-def _read(directory: Path) -> bytes:
-    try:
-        return read_bounded(directory / FORMAT)
-    except OSError as error:
-        if error.errno in UNREADABLE:
-            return b""
-        raise
-
-
 def _read_copy(directory: Path) -> bytes:
     """The copy's text, or b"" if it is missing or damaged."""
-    with contextlib.suppress(OSError):
-        data = read_bounded(directory / FORMAT_COPY)
-        if data == _with_checksum(text := data.rpartition(b"crc ")[0]):
-            return text
-    return b""
+    data = read_file(directory / FORMAT_COPY) or b""
+    text = data.rpartition(b"crc ")[0]
+    return text if data == _with_checksum(text) else b""
 
 
 def _journal_stamp(directory: Path) -> str:
-    with contextlib.suppress(OSError), (directory / f"{JOURNAL_FILE}-0").open("rb") as file:
-        return stamp_of(file.read(BLOCK_BYTES)).decode("ascii", "replace")
-    return ""
+    """Empty if the block is missing or damaged."""
+    if is_absent(path := directory / f"{JOURNAL_FILE}-0"):
+        return ""
+    with path.open("rb") as file:
+        try:
+            return stamp_of(file.read(BLOCK_BYTES)).decode("ascii", "replace")
+        except OSError as error:
+            if error.errno in UNREADABLE:
+                return ""
+            raise
 
 
 def _with_checksum(text: bytes) -> bytes:

@@ -17,7 +17,6 @@ from kvstore.base.limits import MIB
 from kvstore.storage.errors import DirectoryLost, FileDamaged
 from kvstore.storage.lmdb_file import DATA_FILE, check_data_file, has_bad_meta
 from kvstore.storage.lmdb_pages import META_PAGES, UNWRITTEN_BYTES_MAX
-from kvstore.storage.os_limits import errno_of
 from kvstore.system.private_files import FILE_MODE, make_private_directory
 
 LOCK_FILE = "lock.mdb"
@@ -79,10 +78,10 @@ def grow_map(environment: lmdb.Environment) -> int:
 
 
 def load_failure(where: object, error: BaseException, *, file: str) -> StartRefused:
-    """What to raise when a store fails to load. Only damage loses a directory; a lack of resources never does."""
-    if errno_of(error) is not None or isinstance(error, lmdb.ReadersFullError):
-        return StartRefused(f"can't load {where}: {error}")
-    return DirectoryLost(f"{where} can't be read: {error}", file=file)
+    """What to raise when a store fails to load. Only an error that means damage loses a directory."""
+    if isinstance(error, (DamagedRecord, *DAMAGE_ERRORS)):
+        return DirectoryLost(f"{where} can't be read: {error}", file=file)
+    return StartRefused(f"can't load {where}: {error}")
 
 
 def commit_failure(where: object, error: lmdb.Error | DamagedRecord, *, file: str) -> StorageFault:

@@ -22,6 +22,7 @@ from pathlib import Path
 from kvstore.storage.directory import LOST_PREFIX, OWN_FILES
 from kvstore.storage.disk_watch import RESERVE, disk_space
 from kvstore.storage.syscalls import sync_path
+from kvstore.system.presence import is_absent, is_mount_point
 from kvstore.system.private_files import create_private, make_private_directory
 
 COPIES_MAX = 3  # a disk that loses this many directories before one replacement completes is beyond use
@@ -38,7 +39,7 @@ _CLUSTER_CHARACTERS = 8
 def begin_move(path: Path, reason: str) -> None:
     """Prepare a move in the locked directory. No file moves yet. Raises OSError."""
     for name in OWN_FILES:
-        if os.path.ismount(path / name):
+        if is_mount_point(path / name):
             raise OSError(f"{path / name} is a mount point")
     (path / RESERVE).unlink(missing_ok=True)
     make_private_directory(path / MOVING)
@@ -49,7 +50,8 @@ def begin_move(path: Path, reason: str) -> None:
 
 
 def is_moving(path: Path) -> bool:
-    return os.path.isdir(path / MOVING)
+    """Raises OSError."""
+    return not is_absent(path / MOVING)
 
 
 def finish_move(path: Path, cluster: str, now_seconds: float) -> Path:
@@ -58,7 +60,7 @@ def finish_move(path: Path, cluster: str, now_seconds: float) -> Path:
     Without a `cluster`, the copy is never deleted.
     """
     for name in OWN_FILES:
-        if os.path.lexists(path / name):
+        if not is_absent(path / name):
             (path / name).rename(path / MOVING / name)
     sync_path(path / MOVING)
     sync_path(path)

@@ -1,4 +1,4 @@
-"""Replaces small files, such as those of a data directory.
+"""Reads and replaces small files, such as those of a data directory.
 
 Invariant: after a crash, a file has either its old or its new content.
 """
@@ -9,10 +9,25 @@ import contextlib
 import os
 from pathlib import Path
 
+from kvstore.storage.errors import UNREADABLE
 from kvstore.storage.syscalls import sync_path
+from kvstore.system.bounded_reads import GARBAGE, read_bounded
+from kvstore.system.presence import is_absent
 from kvstore.system.private_files import create_private
 
 NEW_SUFFIX = ".new"
+
+
+def read_file(path: Path) -> bytes | None:
+    """None if it is absent, and GARBAGE for a bad sector. Other errors say nothing about the file: raises OSError."""
+    if is_absent(path):
+        return None
+    try:
+        return read_bounded(path)
+    except OSError as error:
+        if error.errno in UNREADABLE:
+            return GARBAGE
+        raise
 
 
 def replace_file(path: Path, data: bytes, *, mode: int | None = None, group: int = -1) -> None:

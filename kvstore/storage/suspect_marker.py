@@ -38,6 +38,7 @@ class SuspectMarker:
             text = os.pread(self.descriptor, READ_BYTES_MAX, 0).decode(errors="replace")
         except OSError as error:
             text = f"the marker can't be read: {error}"
+        text = text.replace("\0", "")  # a power cut can leave zeros in place of the last lines
         lines = [line for line in text.splitlines() if line.strip()]
         self.damage = {
             file: what

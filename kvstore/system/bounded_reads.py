@@ -5,8 +5,9 @@ from __future__ import annotations
 from pathlib import Path
 
 BYTES_MAX = 256 << 20  # above anything that a node writes this way
+GARBAGE = b"\xff"  # stands for content that cannot be had, and fails every checksum
 
 
 def read_bounded(path: Path) -> bytes:
-    """Returns b"", which fails every checksum, if the file is too long to be intact. Raises OSError."""
-    return b"" if path.stat().st_size > BYTES_MAX else path.read_bytes()
+    """Returns GARBAGE if the file is too long to be intact. Raises OSError."""
+    return GARBAGE if path.stat().st_size > BYTES_MAX else path.read_bytes()

@@ -14,6 +14,7 @@ from kvstore.base.limits import KIB, MIB
 from kvstore.storage.errors import UNREADABLE, DirectoryLost
 from kvstore.storage.held_path import HeldPath
 from kvstore.storage.syscalls import drop_cache, prefetch, sync_data, sync_file, sync_path
+from kvstore.system.presence import is_absent
 from kvstore.system.private_files import FILE_MODE
 
 _PREFIX = "journal-"
@@ -31,8 +32,12 @@ class FolderFiles:
         self._folder = folder
         self._descriptors: list[int] = []
         self._held: list[HeldPath] = []
-        while self._path(len(self._descriptors)).exists():
-            self._open(os.O_RDWR)
+        try:
+            while not is_absent(self._path(len(self._descriptors))):
+                self._open(os.O_RDWR)
+        except OSError:
+            self.close()
+            raise
 
     def _path(self, segment: int) -> Path:
         return self._folder / f"{_PREFIX}{segment}"

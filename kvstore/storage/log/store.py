@@ -329,7 +329,11 @@ class LmdbLogStore(EnvLogStore):
         """Opens or creates `path`. Raises StartRefused, DirectoryLost."""
         self._path = Path(path)
         env = open_environment(self._path, map_bytes=map_bytes)
-        self._segments = FolderFiles(self._path)
+        try:
+            self._segments = FolderFiles(self._path)
+        except OSError:
+            env.close()
+            raise
         super().__init__(
             env,
             self._segments,
