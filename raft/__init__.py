@@ -49,6 +49,9 @@ Further rules for the driver:
   (connections carry a boot id): they could acknowledge lost entries.
 - `step` raises LogLost when a message proves such a loss, as after a restore from an older copy. Call `bar`, persist
   that the replica is barred, call `report_loss`, and continue as above.
+- `step` raises LogDiverged when a leader contradicts committed entries, as after a majority was restored from older
+  copies. Keep the replica running: the majority may be on its side. If it stays `diverged` while the group commits
+  without it, save its data and replace it. Set `Config.term_skip` at each restart, or such logs may seem to match.
 - An idle group may `sleep`, and needs no ticks while `asleep`. Monitor nodes instead. Call `leader_gone` if the
   leader's node dies or restarts, and `leader_silent` if it is silent for an election timeout. Call `wake` on a leader
   if the responsive nodes lack a quorum or a node returns; this also wakes members that were `absent`, which `sleep`
@@ -70,6 +73,7 @@ from raft.config import Config
 from raft.errors import (
     ConfChangeRefused,
     LogCompacted,
+    LogDiverged,
     LogLost,
     LogUnavailable,
     NotLeader,
@@ -116,6 +120,7 @@ __all__ = [
     "EntryKind",
     "HardState",
     "LogCompacted",
+    "LogDiverged",
     "LogLost",
     "LogReader",
     "LogUnavailable",

@@ -51,6 +51,12 @@ class Config:
 
     shared_rounds: bool = False
     """Read rounds collect support epochs (support.py), so that `shared_read_index` can skip later rounds."""
+    term_skip: int = 0
+    """Terms that the first campaign skips. Pass a random number if the stored state may be an older copy.
+
+    Logs are compared by index and term alone. A majority that was restored from older copies would reuse the terms that
+    it has forgotten, and a replica with the original entries of those terms could not tell that its log differs.
+    """
 
     @property
     def beats_covered(self) -> int:
@@ -70,8 +76,9 @@ class Config:
             raise ValueError(
                 "lease_reads needs check_quorum: without it, voters may elect a new leader during the lease"
             )
-        if self.commit_lag_max < 0:
-            raise ValueError("commit_lag_max must not be negative")
+        for name in ("commit_lag_max", "term_skip"):
+            if getattr(self, name) < 0:
+                raise ValueError(f"{name} must not be negative")
         for name in (
             "tick_ms",
             "append_bytes_max",

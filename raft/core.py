@@ -109,6 +109,8 @@ class Core:
         "after_append",
         "asleep",
         "config",
+        "diverged_commit",
+        "diverged_term",
         "durable_term",
         "election_elapsed",
         "election_timeout",
@@ -131,6 +133,7 @@ class Core:
         "role",
         "support",
         "term",
+        "term_skip",
         "tracker",
         "vote",
     )
@@ -169,6 +172,8 @@ class Core:
         self.lost = self.new_loss_nonce() if barred else 0
         self.loss_stored = barred  # the driver has persisted the bar, so the leader may learn of it
         self.acknowledged = 0  # according to this term's leader, this replica has acknowledged at least this index
+        self.diverged_term = self.diverged_commit = -1  # as of the last time that a leader's log contradicted this one
+        self.term_skip = config.term_skip  # 0 after the first campaign
         self.asleep = False
         self.offered: Support | None = None  # this node's support for the current message's sender
         self.support: Support | None = None  # the support this replica is part of until its term changes
@@ -206,6 +211,11 @@ class Core:
     @property
     def barred(self) -> bool:
         return self.lost != 0
+
+    @property
+    def diverged(self) -> bool:
+        """A leader has contradicted this log, and no later one has confirmed it by committing an entry after it."""
+        return self.diverged_term == self.term or self.diverged_commit == self.log.commit
 
     @property
     def can_campaign(self) -> bool:
@@ -258,7 +268,8 @@ class Core:
     def become_candidate(self) -> None:
         assert self.role != Role.LEADER
         assert not self.barred
-        self._enter_term(self.term + 1, vote=self.id)
+        self._enter_term(self.term + 1 + self.term_skip, vote=self.id)
+        self.term_skip = 0
         self._change_role(Role.CANDIDATE)
 
     def become_leader(self) -> None:

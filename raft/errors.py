@@ -35,6 +35,17 @@ class StepRefused(RaftError):
     """The message cannot be handled: wrong recipient, response from an unknown sender, or local type."""
 
 
+class LogDiverged(StepRefused):
+    """The leader's log contradicts an entry that this replica has committed.
+
+    Raft rules that out, unless a majority was restored from older copies. The replica has adopted the message's term,
+    and ignores its leader from now on. Its log is unchanged.
+    """
+
+    def __init__(self, index: int, term: int) -> None:
+        super().__init__(f"the leader's entry {index} of term {term} contradicts the entries committed here")
+
+
 class LogCompacted(RaftError):
     """The index lies before the first one that the log still holds."""
 

@@ -3,6 +3,8 @@
 Invariant: an append is acknowledged once durable, and only up to the last entry that the leader is known to have.
 Invariant: a heartbeat is answered only once the term is durable. A lease promise must survive a restart, and only a
            replica with a durable term refuses votes after restarting.
+Invariant: a leader whose log contradicts the committed entries is ignored for the rest of its term. It cannot count on
+           this replica, so it stays only if a majority shares its log. Otherwise the others elect a new leader.
 
 Paper: 5.3, 7. Thesis: 3.5, 5, 6.4, 6.4.1.
 """
@@ -11,7 +13,7 @@ from __future__ import annotations
 
 from raft.core import Core
 from raft.election import maybe_campaign
-from raft.errors import LogLost, StepRefused
+from raft.errors import LogDiverged, LogLost, StepRefused
 from raft.types import NO_REPLICA, Message, MessageType, ReadState, SnapshotMeta
 
 _APPEND_REPLY = MessageType.APPEND_REPLY
@@ -24,6 +26,8 @@ def on_append(core: Core, message: Message) -> None:
     if entries and (entries[0].index != index + 1 or entries[-1].index != index + len(entries)):
         raise StepRefused("the entries of an append are not contiguous with its index")
     if index < log.commit:
+        shared = entries[: log.commit - index]
+        _check_history(core, index + len(shared), shared[-1].term if shared else message.log_term)
         _acknowledge(core, message.from_id, log.commit)  # stale append; already in the log
         return
     if log.maybe_append(index=index, log_term=message.log_term, entries=entries):
@@ -33,6 +37,7 @@ def on_append(core: Core, message: Message) -> None:
             log.commit_to(min(message.commit, last))
         _acknowledge(core, message.from_id, last)
         return
+    _check_history(core, index, message.log_term)
     # Find a possible match. Entries with a term above the leader's at that index cannot match.
     hint, hint_term = log.last_at_or_before(index=min(index, log.last_index), term=message.log_term)
     if core.acknowledged > max(log.commit, min(hint, index - 1)) and not core.barred:
@@ -47,6 +52,14 @@ def on_append(core: Core, message: Message) -> None:
             log_term=hint_term,
         )
     )
+
+
+def _check_history(core: Core, index: int, term: int) -> None:
+    """Raise LogDiverged if this entry of the leader's log contradicts the entries committed here."""
+    if core.log.contradicts(index=index, term=term):
+        core.diverged_term, core.diverged_commit = core.term, core.log.commit
+        core.become_follower(core.term, NO_REPLICA)
+        raise LogDiverged(index, term)
 
 
 def _acknowledge(core: Core, leader_id: int, index: int) -> None:
@@ -98,6 +111,7 @@ def on_snapshot(core: Core, message: Message) -> None:
     meta = message.snapshot
     if meta is None:
         raise StepRefused("the snapshot message has no snapshot")
+    _check_history(core, meta.index, meta.term)
     if _restore(core, meta):
         _acknowledge(core, message.from_id, meta.index)
     else:

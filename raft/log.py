@@ -87,6 +87,12 @@ class RaftLog:
         except (LogCompacted, LogUnavailable):
             return False
 
+    def contradicts(self, *, index: int, term: int) -> bool:
+        """Whether a log with that entry cannot also have the entries that are committed here."""
+        nearest = min(max(index, self.first_index - 1), self.commit)
+        known = self.term(nearest)
+        return term != known if index == nearest else term > known if index < nearest else term < known
+
     def is_up_to_date(self, *, index: int, term: int) -> bool:
         """Whether a log ending at (index, term) is at least as up to date as this one (paper, 5.4.1)."""
         last_term = self.last_term

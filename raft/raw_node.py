@@ -88,7 +88,7 @@ class RawNode:
             election.tick_election(core, may_campaign=may_campaign)
 
     def step(self, message: Message) -> None:
-        """Process a message from another replica. Raises StepRefused, LogLost."""
+        """Process a message from another replica. Raises StepRefused, LogDiverged, LogLost."""
         step(self._core, message)
 
     def propose(self, data: bytes) -> tuple[int, int]:
@@ -620,6 +620,16 @@ class RawNode:
     @property
     def barred(self) -> bool:
         return self._core.barred
+
+    @property
+    def diverged(self) -> bool:
+        """True from LogDiverged until this replica commits an entry in a later term."""
+        return self._core.diverged
+
+    def is_behind(self, *, index: int, term: int) -> bool:
+        """Whether that entry can come after all those committed here. If not, a snapshot at it is never installed."""
+        log = self._core.log
+        return index > log.commit and not log.contradicts(index=index, term=term)
 
     def has_stored(self, peer: int, index: int) -> bool:
         """Whether this replica leads, and knows that the peer has stored its log up to the index."""

@@ -102,6 +102,8 @@ def _on_candidate(core: Core, message: Message) -> None:
 def _on_leader(core: Core, message: Message) -> None:
     """Handle a message from the current leader."""
     assert core.leading is None, "two leaders in one term"
+    if core.diverged_term == core.term:
+        return  # see follower.py
     sender = message.from_id
     if core.role is not _FOLLOWER:
         core.become_follower(core.term, sender)
