@@ -24,6 +24,7 @@ class Ailment(StrEnum):
     SLOW_FLUSH = "slow_flush"
     DISK_FULL = "disk_full"
     DAMAGE = "damage"
+    DIVERGED = "diverged"
     CLOCK = "clock"
     UNREACHABLE = "unreachable"
     DROPOUTS = "dropouts"

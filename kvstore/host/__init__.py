@@ -21,6 +21,9 @@ event to the replica, whose condition follows from one table (replica/condition)
 
 A shard's only voter takes none of them. `DiskHealth` (base/damage) keeps the findings for operators across restarts.
 
+Files that are intact but old show in Raft: a leader counts on entries that are gone (rollback.py), or contradicts
+entries that are committed here. Then the replica has diverged, and the whole node is replaced (node/replacement).
+
 Invariant: an iteration is synchronous; nothing awaits in the middle of a state change.
 Invariant: messages that promise durability (`Ready.after_append`) are sent only after the log write completes.
 Invariant: a flush contains only entries that are durable in the local log, and a log is compacted only up to a flush.

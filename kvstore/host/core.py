@@ -49,7 +49,7 @@ from kvstore.replica.requests import Deadlines
 from kvstore.state.shard_meta import CHILD_FIRST_TERM, FOUNDING_INDEX, FOUNDING_TERM
 from kvstore.storage.protocol import LogWrite
 from kvstore.transport.protocol import GroupMessage
-from raft import NO_REPLICA, AppendAck, LogLost, Message, MessageType, Ready, Role, StepRefused
+from raft import NO_REPLICA, AppendAck, LogDiverged, LogLost, Message, MessageType, Ready, Role, StepRefused
 
 VOTE_REQUESTS = (MessageType.VOTE, MessageType.PRE_VOTE)
 LEADER_MESSAGES = (MessageType.APPEND, MessageType.HEARTBEAT, MessageType.SNAPSHOT)
@@ -267,6 +267,10 @@ class HostCore:
     def _step(self, replica: Replica, message: Message) -> None:
         try:
             replica.raw.step(message)
+        except LogDiverged as evidence:
+            replica.report_divergence(evidence)
+            self.mark(replica)
+            return
         except StepRefused:
             return
         except LogLost as evidence:
@@ -317,6 +321,10 @@ class HostCore:
     def peer_overdue(self, node: str) -> list[tuple[int, int]]:
         """Like `peer_gone`, but the node may still run. A campaign succeeds only if a majority misses it too."""
         return self._orphaned_by(node, self.replicas)
+
+    def diverged(self) -> list[int]:
+        """The groups whose replicas have diverged. These hear no leader, so they never hibernate."""
+        return sorted(group for group, replica in self.hibernation.awake.items() if replica.diverged)
 
     def founded(self) -> list[int]:
         """Newly bootstrapped groups whose first voter is local. It can campaign without waiting for a timeout."""

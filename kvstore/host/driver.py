@@ -425,7 +425,7 @@ class HostDriver:
             and now_ms - replica.removed_at_ms >= linger_ms
         ]
         for replica in expired:
-            if self.lifecycle.is_needed_by_replay(replica.group):
+            if self.lifecycle.must_keep(replica.group):
                 continue
             shard = replica.state.descriptor if replica.state is not None else None
             if shard is None or not self.lifecycle.is_flushed_first([replica], shard.start, shard.end):

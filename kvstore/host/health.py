@@ -166,6 +166,7 @@ class HealthMonitor:
             Ailment.SLOW_FLUSH: "" if log_ms > CHECK_MS else self._slow_flush(),  # a flush waits for the log
             Ailment.DISK_FULL: "its disk is nearly full" if self._disk_full else "",
             Ailment.DAMAGE: self._damage(),
+            Ailment.DIVERGED: self._divergence(),
             Ailment.CLOCK: self._wrong_clock(),
             Ailment.UNREACHABLE: self._cut_links(),
             Ailment.SLOW_LINK: self._slow_links(now_ms),
@@ -205,6 +206,11 @@ class HealthMonitor:
     def _damage(self) -> str:
         waiting = sum(one.repair == Repair.WAITING for one in self._environment.disk_health.findings)
         return f"damaged replicas wait for their rebuild: {waiting}" if waiting else ""
+
+    def _divergence(self) -> str:
+        groups = self._core.diverged()
+        others = f" and {len(groups) - 1} more" if len(groups) > 1 else ""
+        return f"it holds another history than the leader of shard {groups[0]}{others}" if groups else ""
 
     def _wrong_clock(self) -> str:
         offset_ms = self._environment.cluster_time.offset_ms()

@@ -201,7 +201,7 @@ class Lifecycle:
         if old is not None:
             if old.replica_id >= replica_id or old.installing:
                 return  # already admitted, or busy with a snapshot; the leader retries
-            if self.is_needed_by_replay(group):
+            if self.must_keep(group):
                 return
             self.destroy(old)  # it missed its removal, and the node has been added again
         if group in self.environment.state_store.incomplete():
@@ -280,7 +280,7 @@ class Lifecycle:
 
     def purge(self, group: int) -> bool:
         """Destroy whatever this node has of a group, and refuse all its future replicas. Return False if it is busy."""
-        if group in self._admitting or group in self.merge_apply.to_drop() or self.is_needed_by_replay(group):
+        if group in self._admitting or group in self.merge_apply.to_drop() or self.must_keep(group):
             return False
         replica = self.core.replicas.get(group)
         if replica is None:
@@ -336,6 +336,11 @@ class Lifecycle:
         if bounds is not None:
             store.destroy_shard(group, *bounds, nobody_waits)
 
+    def must_keep(self, group: int) -> bool:
+        """Whether the group's data may not be dropped yet. A diverged replica's leaves only with the node's files."""
+        replica = self.core.replicas.get(group)
+        return (replica is not None and replica.diverged) or self.is_needed_by_replay(group)
+
     def is_needed_by_replay(self, group: int) -> bool:
         """Whether crash recovery still needs the group's stored range to replay an unflushed split or merge, as parent,
         child or merge target. If so, request a flush."""
@@ -379,7 +384,7 @@ class Lifecycle:
     def _has_children_to_come(self, replica: Replica) -> bool:
         """A stopped replica replays no split, and once its shard is merged away, no leader is left to rebuild it."""
         parents = [identity.parent for identity in self.split_apply.awaiting_replay.values()]
-        return (replica.group in parents and not replica.failed) or self.is_needed_by_replay(replica.group)
+        return (replica.group in parents and not replica.failed) or self.must_keep(replica.group)
 
 
 def _holds(log: GroupLog, image: ShardImage) -> bool:

@@ -58,6 +58,8 @@ class MergeApply:
         source = self.core.replicas.get(group)
         if source is None or source.state is None or source.failed or source.installing or source.starting:
             return None
+        if source.diverged:
+            return None
         if source.state.applied_index < commit.index:
             # Mark it only if it can progress. If it lost the entry or waits for another merge, marking would make the
             # Ready loop spin.

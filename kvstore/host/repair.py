@@ -166,6 +166,9 @@ class Repairs:
         replica = case.replica
         if self._core.replicas.get(replica.group) is not replica:
             return False
+        if replica.diverged and not replica.raw.diverged:
+            logger.warning("group %d: the majority shares this replica's log, so it follows again", replica.group)
+            replica.on_event(Event.CONFIRMED)
         if replica.state is not None and replica.condition in (Condition.DAMAGED, Condition.WITNESS):
             if replica.raw.role == Role.LEADER:
                 self._hand_over(case, now_ms)

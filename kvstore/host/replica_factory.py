@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import zlib
 from collections.abc import Callable
 
 from kvstore.base.config import ReadMode
@@ -10,8 +11,11 @@ from kvstore.host.core import election_ticks_of
 from kvstore.replica.environment import Environment
 from kvstore.replica.replica import Replica
 from kvstore.state.shard import ShardState
+from kvstore.state.shard_meta import FOUNDING_TERM
 from kvstore.storage.protocol import GroupLog, LogWrite, ReplicaIdentity, nobody_waits
 from raft import Config, RawNode, SnapshotMeta
+
+TERM_SKIP_MAX = 100_000  # two histories of a shard share a term about once in this many restores
 
 
 def make_replica(
@@ -19,6 +23,7 @@ def make_replica(
 ) -> Replica:
     """`newborn` means that this replica has never run before; see RawNode."""
     config = environment.config
+    has_run = not newborn and log.initial_state()[0].term > FOUNDING_TERM
     raft_config = Config(
         replica_id=log.identity.replica_id,
         election_ticks=election_ticks_of(config),
@@ -30,6 +35,7 @@ def make_replica(
         late_commits=True,
         shared_rounds=True,
         commit_lag_max=COMMIT_LAG_ENTRIES_MAX,
+        term_skip=_term_skip(environment) if has_run else 0,
     )
     raw = RawNode(
         raft_config,
@@ -45,6 +51,11 @@ def make_replica(
     return Replica(
         group=group, replica_id=log.identity.replica_id, raw=raw, log=log, state=state, environment=environment
     )
+
+
+def _term_skip(environment: Environment) -> int:
+    """A node cannot know whether its files are an older copy; see `raft.Config.term_skip`. The boot id is random."""
+    return zlib.crc32(environment.boot.encode()) % TERM_SKIP_MAX
 
 
 def make_lost(environment: Environment, group: int) -> Replica:

@@ -35,7 +35,7 @@ from kvstore.state.shard_meta import decode_meta
 from kvstore.storage.errors import SnapshotLost
 from kvstore.storage.protocol import ShardImage, SnapshotHeader, SnapshotReader
 from kvstore.transport.protocol import PeerTransport, SnapshotRefused
-from raft import Message, MessageType, ProgressState, SnapshotMeta, StepRefused
+from raft import LogDiverged, Message, MessageType, ProgressState, SnapshotMeta, StepRefused
 
 logger = logging.getLogger(__name__)
 
@@ -339,9 +339,13 @@ class Snapshots:
         raw = replica.raw
         if offer.term < raw.term:
             raise SnapshotRefused(f"the snapshot's term {offer.term} is stale; this replica is in term {raw.term}")
-        if replica.state is not None and offer.image.applied_index <= raw.commit:
-            self._step(replica, offer.message)  # Raft replies with its current position
+        if replica.state is not None and not raw.is_behind(
+            index=offer.image.applied_index, term=offer.image.applied_term
+        ):
+            self._step(replica, offer.message)  # Raft replies with its current position, or finds that it has diverged
             raise SnapshotRefused("the snapshot is not newer than the receiver's commit index")
+        if replica.diverged:
+            raise SnapshotRefused("the receiver's replica has diverged, and its files must be set aside first")
         superseded = self._replaced_by(offer)  # check again after the await
         # Also clear old data past the snapshot's end, which no local replica will own.
         held = [one.state.descriptor.end for one in (replica, *superseded) if one.state is not None]
@@ -424,6 +428,9 @@ class Snapshots:
         try:
             replica.raw.step(message)
         except StepRefused as error:
+            if isinstance(error, LogDiverged):
+                replica.report_divergence(error)
+                self.core.mark(replica)
             raise SnapshotRefused(str(error)) from None
         self.core.mark(replica)
         self.schedule_iteration()

@@ -35,7 +35,7 @@ from kvstore.operations.two_phase import Prepare
 from kvstore.replica import admin_command
 from kvstore.replica.backlog import HEAVY_COST, lane_of
 from kvstore.replica.bulk_reads import BulkReads
-from kvstore.replica.condition import AWAITING_REBUILD, RUNNING, Condition, Event, after
+from kvstore.replica.condition import RUNNING, UNTRUSTED, Condition, Event, after
 from kvstore.replica.countdown import Countdown
 from kvstore.replica.environment import Environment, Instant
 from kvstore.replica.frames import check_features, command_of, long_probe_ration, weigh
@@ -58,7 +58,7 @@ from kvstore.state.stamp import StampClock
 from kvstore.storage.errors import FileDamaged
 from kvstore.storage.protocol import GroupLog
 from kvstore.wire.stream import Mutate, Read, Refused, Results
-from raft import Entry, RaftError, RawNode, Role, Status
+from raft import Entry, LogDiverged, RaftError, RawNode, Role, Status
 
 logger = logging.getLogger(__name__)
 
@@ -152,6 +152,10 @@ class Replica:
         return self.condition is Condition.WITNESS
 
     @property
+    def diverged(self) -> bool:
+        return self.condition is Condition.DIVERGED
+
+    @property
     def corrupt(self) -> bool:
         """Whether it has stopped, and is rebuilt once another replica leads."""
         return bool(self.failed) and self.has_damage
@@ -159,7 +163,7 @@ class Replica:
     @property
     def has_damage(self) -> bool:
         """If so, reads go elsewhere unless it leads."""
-        return self.condition in AWAITING_REBUILD
+        return self.condition in UNTRUSTED
 
     @property
     def runs_raft(self) -> bool:
@@ -630,6 +634,15 @@ class Replica:
         self.report_damage(error)
         # Callers see the reason, and the error may quote a key.
         self.stop_for_rebuild("damaged data on disk", witness=not in_log)
+
+    def report_divergence(self, evidence: LogDiverged) -> None:
+        logger.error(
+            "group %d: %s, up to index %d. A majority of the shard was restored from older copies",
+            self.group,
+            evidence,
+            self.raw.commit,
+        )
+        self.on_event(Event.CONTRADICTED)
 
     def report_damage(self, error: DamagedRecord) -> None:
         """Schedule a rebuild, and keep running until then. For damage that no log entry has run into."""
