@@ -277,6 +277,10 @@ class SimPeers(PeerClient):
         self._network = network
         self._host = host
 
+    async def is_listening(self, address: str, *, seconds: float) -> bool:
+        """The simulated network does not tell a frozen process from an unreachable one."""
+        return False
+
     async def send(
         self, address: str, method: str, path: str, body: bytes, *, headers: Mapping[str, str], seconds: float
     ) -> tuple[int, bytes]:

@@ -21,6 +21,7 @@ from kvstore.base import documents
 from kvstore.base.limits import DEFRAG_SECONDS_MAX, SNAPSHOT_SECONDS_MAX
 from kvstore.base.policy_document import CredentialEntry, TenantEntry
 from kvstore.base.shards import ShardDescriptor
+from kvstore.gossip.member import Member
 from kvstore.host.hashes import POLL_SECONDS, HashProgress, Position
 from kvstore.meta.archives import ArchiveReport, RestoredFrom
 from kvstore.meta.bootstrap import ASK_SECONDS
@@ -56,6 +57,14 @@ class Restored(Struct):
     restored: bool
 
 
+class Whereabouts(Struct):
+    """The node that was asked about gives its `boot` and `uptime_ms`. Any other gives what gossip knows of it."""
+
+    boot: str = ""
+    uptime_ms: int = 0
+    member: Member | None = None
+
+
 class MemberReport(Struct):
     report: Any
 
@@ -88,6 +97,10 @@ def replace_member(*, cluster: str, former: str, member: MemberRecord, dry_run: 
 def confirm_majorities(*, node: str, shards: list[int], without: str) -> Unconfirmed: ...
 @operation(META_SECONDS_MAX, effect=False)
 def replicas_restored(*, cluster: str) -> Restored: ...
+@operation(ASK_SECONDS, effect=False)
+def whereabouts(*, cluster: str, node: str) -> Whereabouts: ...
+@operation(ASK_SECONDS)
+def note_duplicate(*, cluster: str, node: str, second: str, address: str = "") -> None: ...
 @operation(META_SECONDS_MAX)
 def remove_node(*, name: str, node_id: str | None = None, force: bool = False) -> documents.MemberRemoved: ...
 @operation(META_SECONDS_MAX)

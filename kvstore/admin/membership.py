@@ -14,6 +14,7 @@ import logging
 from kvstore import __version__
 from kvstore.admin import calls
 from kvstore.admin.access import NodeAccess, catch_up_meta
+from kvstore.admin.duplicates import Duplicates
 from kvstore.admin.peer_api import PeerClient
 from kvstore.admin.placement import PlacementAdmin
 from kvstore.admin.removal import RemovalCheck
@@ -55,6 +56,7 @@ class MembershipAdmin:
         node: NodeAccess,
         placement: PlacementAdmin,
         gossip: Gossip,
+        duplicates: Duplicates,
         cluster: str,
         founders: Founders,
     ) -> None:
@@ -77,6 +79,7 @@ class MembershipAdmin:
             node=node,
             placement=placement,
             gossip=gossip,
+            duplicates=duplicates,
             cluster=cluster,
             removing=self._removing,
             join=self._join_here,

@@ -23,6 +23,7 @@ from kvstore.admin.catch_up import CatchUp
 from kvstore.admin.consistency.operations import ConsistencyAdmin
 from kvstore.admin.credentials import CredentialAdmin
 from kvstore.admin.detours import Detours
+from kvstore.admin.duplicates import Duplicates
 from kvstore.admin.keyspaces import KeyspaceAdmin
 from kvstore.admin.member_requests import DefragAdmin, MemberReports
 from kvstore.admin.membership import MembershipAdmin
@@ -128,9 +129,11 @@ class NodeAdmin:
             started_ms=started_ms,
         )
         self._readiness = Readiness(host, router, self._catch_up)
+        self.duplicates = Duplicates(environment, gossip, cluster=cluster, started_ms=started_ms)
         self._membership: MembershipAdmin = MembershipAdmin(
             host, environment, router, peers,
-            node=self, placement=self.placement, gossip=gossip, cluster=cluster, founders=founders,
+            node=self, placement=self.placement, gossip=gossip, duplicates=self.duplicates,
+            cluster=cluster, founders=founders,
         )  # fmt: skip
 
     def attach(self, coordinator: Coordinator, placement_service: PlacementService) -> None:
@@ -173,6 +176,7 @@ class NodeAdmin:
             *self._detours.handlers,
             *self._catch_up.handlers,
             *self._membership.handlers,
+            *self.duplicates.handlers,
             *self._shards.handlers,
             *self.placement.handlers,
             *self.policy.handlers,

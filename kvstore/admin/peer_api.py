@@ -27,6 +27,7 @@ from kvstore.base.errors import Code, Invalid, KVError, Unauthenticated, Unavail
 from kvstore.meta.bootstrap import ASK_SECONDS, FoundingState
 from kvstore.meta.members import MemberRecord, Records
 from kvstore.meta.replacement import Verdict
+from kvstore.transport.crash_detection import Reach, probe
 from kvstore.transport.peer_dialer import PLAINTEXT, PeerDialer
 
 FOUNDING_PATH = "/v1/peer/founding"
@@ -117,6 +118,10 @@ class PeerClient:
             return msgspec.convert(answer, FoundingState)
         except msgspec.ValidationError as error:
             raise Unavailable(f"malformed reply from {address}: {error}") from None
+
+    async def is_listening(self, address: str, *, seconds: float) -> bool:
+        """Whether a connection is accepted, which the system does even for a frozen process."""
+        return await probe(address, seconds_max=seconds) is Reach.OPEN
 
     async def join(self, address: str, *, name: str, node_id: str, own_address: str, labels: Mapping[str, str]) -> str:
         call = calls.admit(name=name, node_id=node_id, address=own_address, labels=dict(labels))

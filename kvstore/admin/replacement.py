@@ -4,6 +4,8 @@ The placement driver's view only selects the shards to ask. It lags, and lacks s
 the driver started, so each shard's leader confirms its majority afresh, and the view must cover every keyspace.
 
 Invariant: a member is replaced only while it is down and every shard that lists it has a working majority without it.
+Invariant: only the process that answers at a member's registered address replaces it, until placement has given up on
+           the member. A torn copy looks lost too, and would otherwise remove its original during a restart.
 Invariant: one write removes the former member, binds its name to the new one and passes on its drain flag, so
            placement never sees a smaller cluster.
 Called by: admin/membership.
@@ -17,6 +19,7 @@ from collections.abc import Awaitable, Callable
 
 from kvstore.admin import calls
 from kvstore.admin.access import NodeAccess, catch_up_meta, confirm_leadership
+from kvstore.admin.duplicates import Duplicates
 from kvstore.admin.peer_api import PeerClient
 from kvstore.admin.placement import PlacementAdmin
 from kvstore.base.errors import KVError, NotLeader, Unavailable
@@ -51,6 +54,7 @@ class ReplacementAdmin:
         node: NodeAccess,
         placement: PlacementAdmin,
         gossip: Gossip,
+        duplicates: Duplicates,
         cluster: str,
         removing: asyncio.Lock,
         join: Callable[..., Awaitable[calls.Admitted]],
@@ -63,6 +67,7 @@ class ReplacementAdmin:
         self._node = node
         self._placement = placement
         self._gossip = gossip
+        self._duplicates = duplicates
         self._cluster = cluster
         self._removing = removing
         self._join = join
@@ -77,15 +82,24 @@ class ReplacementAdmin:
     # -- on any node -------------------------------------------------------------------------------------------------
 
     def asking(self) -> list[str]:
-        """The ids of the members that are asking this node to be replaced. Nothing else shows that they run."""
+        """The ids of the members that are asking this node to be replaced. Nothing else shows that they run.
+
+        A member that is connected has not lost its directory, whoever asks in its name.
+        """
         since_ms = self._environment.clock.boot_ms() - ASKING_MS
         self._asked_ms = {node: at_ms for node, at_ms in self._asked_ms.items() if at_ms > since_ms}
-        return sorted(self._asked_ms)
+        return sorted(node for node in self._asked_ms if not self._is_connected(node))
+
+    def _is_connected(self, node: str) -> bool:
+        return node == self._environment.node or self._host.core.liveness.is_alive(node)
 
     async def _admit(self, *, cluster: str, former: str, member: MemberRecord, dry_run: bool) -> Verdict:
         self._check_cluster(cluster)
-        if former in self._environment.addresses:  # which bounds the dictionary
-            self._asked_ms[former] = self._environment.clock.boot_ms()
+        if (place := self._environment.addresses.get(former)) is not None:  # which bounds the dictionary
+            if place.address == member.address:
+                self._asked_ms[former] = self._environment.clock.boot_ms()
+            else:
+                self._duplicates.note(former, member.address)
         version = self._environment.cluster_version
         if not version.allows(Feature.SELF_REPLACEMENT):
             by_hand = "if the others cannot be restarted without it, replace it by hand (docs/operations.md)"
@@ -110,7 +124,7 @@ class ReplacementAdmin:
             records = await self._current_records()
             known = records.named(member.name)
             if known is not None and known.record.node == former:
-                verdict = await self._judge(known.record)
+                verdict = await self._judge(known.record, member, dry_run=dry_run)
                 if verdict.accepted and not dry_run:
                     await self._replace(known, member)
                 return verdict
@@ -122,12 +136,17 @@ class ReplacementAdmin:
             await self._join(name=member.name, node_id=member.node, address=member.address, labels=member.labels)
         return Verdict(accepted=True)
 
-    async def _judge(self, former: MemberRecord) -> Verdict:
+    async def _judge(self, former: MemberRecord, successor: MemberRecord, *, dry_run: bool) -> Verdict:
         driver, name, node = self._placement.placement_service.driver, former.name, former.node
         if self._gossip.alive(node):
             return Verdict(obstacle=f"the cluster still counts {name} at {former.address} as running")
         if not driver.ready:
             return Verdict(obstacle=WARMING_UP)
+        if not (driver.view.is_lost(node) or await self._is_in_place(former, successor, dry_run=dry_run)):
+            return Verdict(
+                obstacle=f"{name} is registered at {former.address}, where this process does not answer, so this "
+                f"directory may be a copy (it can replace {name} once that has been down for dead_after_seconds)"
+            )
         view = driver.view
         shards = [shard for _, shard in sorted(view.shards.items()) if node in shard.nodes]
         for shard in shards:
@@ -147,6 +166,15 @@ class ReplacementAdmin:
         if lacking := [shard for answer in answers for shard in answer]:
             return Verdict(obstacle=f"shard {min(lacking)} has no working majority without {name}")
         return Verdict(accepted=True)
+
+    async def _is_in_place(self, former: MemberRecord, successor: MemberRecord, *, dry_run: bool) -> bool:
+        """A cloned machine may advertise an address that it does not have. In a dry run, nothing listens yet."""
+        if successor.address != former.address:
+            return False
+        try:
+            return dry_run or (await self._peers.founding(former.address)).node == successor.node
+        except KVError:
+            return False
 
     def _way_out(self, keyspace: int) -> str:
         if keyspace in (SYSTEM_KEYSPACE, DEFAULT_KEYSPACE):  # they cannot be deleted

@@ -33,7 +33,14 @@ class Forgotten:
     node: str
 
 
-Event = MemberChanged | NameConflict | Forgotten
+@dataclass(frozen=True, slots=True)
+class Claimed:
+    """A peer has a live record of this node that this process did not write: an earlier one did, or a second one."""
+
+    address: str  # HOST:PORT
+
+
+Event = MemberChanged | NameConflict | Forgotten | Claimed
 
 
 @dataclass(frozen=True, slots=True)

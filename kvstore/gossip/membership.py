@@ -22,7 +22,7 @@ from kvstore.base.errors import Invalid
 from kvstore.gossip.awareness import Awareness
 from kvstore.gossip.broadcast import Broadcasts
 from kvstore.gossip.counters import Counters
-from kvstore.gossip.events import Event, Forgotten, MemberChanged, NameConflict
+from kvstore.gossip.events import Claimed, Event, Forgotten, MemberChanged, NameConflict
 from kvstore.gossip.member import INCARNATION_MAX, Member, MemberState, check, overrides
 from kvstore.gossip.packet import MemberUpdate, encode_update
 from kvstore.gossip.roster import Entry, Roster, mark
@@ -227,6 +227,8 @@ class Membership:
     # --- this node itself
 
     def _on_own_record(self, update: Member) -> None:
+        if not update.is_gone and (update.address != self.me.address or update.incarnation > self.me.incarnation):
+            self._emit(Claimed(update.address))
         if not overrides(update, self.me):
             return
         if self.leaving:

@@ -39,6 +39,8 @@ class Membership(msgspec.Struct, frozen=True):
     name: str
     peers: tuple[str, ...] = ()  # HOST:PORT of some other members
     replaces: Former | None = None
+    address: str = ""  # HOST:PORT at which the directory last started; unknown before 0.6
+    is_copy: bool = False  # it was refused as one; only an operator clears this (node/duplicates)
 
 
 class Verdict(msgspec.Struct, frozen=True):
@@ -56,11 +58,16 @@ class ReplacementApi(Protocol):
         """Raises Unavailable if there is no reply, and Invalid if the peer is too old."""
 
 
+def other_addresses(config: NodeConfig, own: Membership) -> list[str]:
+    """Where a node that is not running yet can look for its cluster."""
+    known = dict.fromkeys([*own.peers, *config.join, *config.initial_cluster.values()])
+    return [address for address in known if address != config.advertise_address]
+
+
 async def request_replacement(config: NodeConfig, api: ReplacementApi, own: Membership, *, dry_run: bool) -> None:
     """Ask until the cluster accepts. Raises StartRefused with the obstacle, or StartedTooEarly if that may pass."""
     assert own.replaces is not None
-    known = dict.fromkeys([*own.peers, *config.join, *config.initial_cluster.values()])
-    addresses = [address for address in known if address != config.advertise_address]
+    addresses = other_addresses(config, own)
     if not addresses:
         raise StartRefused("it knows no other member (if there is one, name it with --join)")
     member = MemberRecord(own.name, own.node, config.advertise_address, dict(config.labels))

@@ -51,7 +51,7 @@ class MemberStore(Protocol):
     """Holds the node's membership apart from its stores; see node/member_file.py. Disk errors raise OSError."""
 
     def load(self) -> Membership | None:
-        """Raises DamagedRecord."""
+        """Raises DamagedRecord, or StartRefused if all that is left is the mark of a copy."""
 
     def save(self, membership: Membership) -> None: ...
     async def update(self, membership: Membership) -> None:

@@ -22,7 +22,7 @@ from kvstore.base.security import peers_decrypt_gossip
 from kvstore.base.shards import ShardDescriptor
 from kvstore.gossip.driver import GossipDriver
 from kvstore.gossip.endpoint import Endpoint
-from kvstore.gossip.events import Event, Forgotten, MemberChanged
+from kvstore.gossip.events import Claimed, Event, Forgotten, MemberChanged
 from kvstore.gossip.hint import Hint, make_hint
 from kvstore.gossip.leader_hints import LeaderHints
 from kvstore.gossip.member import INCARNATIONS_PER_BOOT, Member, MemberState
@@ -37,6 +37,7 @@ logger = logging.getLogger(__name__)
 
 ANNOUNCE_SECONDS = 0.01  # coalesces the changes of simultaneous elections
 LEAVE_SECONDS_MAX = 0.5
+CLAIMS_MAX = 4  # more are dropped; gossip repeats them while two processes run
 
 
 class GossipObserver(Protocol):
@@ -71,6 +72,7 @@ class NodeGossip:
         settings = settings_of(config)
         self.hints = LeaderHints(identity.node, settings=settings)
         self._observer: GossipObserver | None = None
+        self.claims: asyncio.Queue[str] = asyncio.Queue(CLAIMS_MAX)  # addresses; see node/duplicates
         self._running = False
         self._stored_peers: Sequence[str] = ()
         me = Member(
@@ -167,6 +169,8 @@ class NodeGossip:
     def _on_event(self, event: Event) -> None:
         if isinstance(event, Forgotten):
             self._forget(event.node)
+        if isinstance(event, Claimed) and not self.claims.full():
+            self.claims.put_nowait(event.address)
         if not isinstance(event, MemberChanged):
             return
         assert self._observer is not None

@@ -93,17 +93,25 @@ class StoredIdentity:
             ) from None
         return msgspec.structs.replace(self.current, node=own.node, cluster=own.cluster)
 
+    def membership(self) -> Membership | None:
+        """The member that the directory holds or is replacing, as far as it knows. None if it is new."""
+        identity, saved = self.current, self._saved
+        if not identity.cluster or (saved and (saved.cluster, saved.node) == (identity.cluster, identity.node)):
+            return saved
+        # The file is missing, `kvctl recover` has changed the cluster, or an operator has put other files in place.
+        founders = tuple(address for _, node, address in identity.founders if node != identity.node)
+        is_copy = saved is not None and saved.is_copy
+        return Membership(identity.cluster, identity.node, identity.name, founders, is_copy=is_copy)
+
     def record_membership(self, health: DiskHealth) -> Membership:
         """Copy the identity to the MEMBER file, which ends a replacement. Call before any group runs.
 
         Raises StartRefused.
         """
-        identity, saved = self.current, self._saved
-        if saved is not None and (saved.cluster, saved.node) != (identity.cluster, identity.node):
-            saved = None  # `kvctl recover` has changed the cluster, or an operator has put other files in place
-        founders = tuple(address for _, node, address in identity.founders if node != identity.node)
-        own = Membership(identity.cluster, identity.node, identity.name, saved.peers if saved else founders)
-        former = saved.replaces if saved else None
+        known = self.membership()
+        assert known is not None
+        own = msgspec.structs.replace(known, replaces=None, address=self._config.advertise_address)
+        former = known.replaces
         if former is not None and not health.replacements():
             health.add(former.file, NO_SHARD, former.reason, Repair.REBUILDING)  # see node/replacement
         if self._format_damage:
@@ -113,7 +121,7 @@ class StoredIdentity:
             if own != self._saved:
                 self._members.save(own)
         except OSError as error:
-            if self._saved is not None:  # it describes another member
+            if self._saved is not None and (former or known != self._saved):  # it describes another member
                 raise StartRefused(f"can't write {self._config.data / MEMBER}: {error}") from error
             logger.warning("can't write %s: %s", self._config.data / MEMBER, error)
         else:

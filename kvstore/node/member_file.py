@@ -1,7 +1,7 @@
 """The MEMBER file: who this node is and where its peers are, readable when the stores are not.
 
 Layout: the SHA-256 of the rest, then a `Membership` as JSON. The identity in the log is the authority; this file
-repeats it.
+repeats it. `is_copy` is the presence of the file COPY instead, so that an operator can clear it.
 
 Invariant: the intent to replace the former member is durable before any file moves, and stays in place while they do.
            A directory that was set aside is therefore never taken for an empty one.
@@ -20,12 +20,15 @@ from pathlib import Path
 import msgspec
 
 from kvstore.base.clock import Clock
-from kvstore.base.errors import DamagedRecord
+from kvstore.base.errors import DamagedRecord, StartRefused
 from kvstore.meta.replacement import Membership
 from kvstore.storage import lost_copies
 from kvstore.storage.directory import MEMBER, lock_directory
 from kvstore.storage.small_files import replace_file
 from kvstore.system.bounded_reads import read_bounded
+
+COPY = "COPY"
+_COPY_TEXT = b"This directory was refused as a copy of a node. It does not start while this file exists.\n"
 
 
 class MemberFile:
@@ -37,17 +40,23 @@ class MemberFile:
         self._is_locked = False
 
     def load(self) -> Membership | None:
-        path = self._directory / MEMBER
-        if not os.path.lexists(path):
+        path, is_copy = self._directory / MEMBER, os.path.lexists(self._directory / COPY)
+        if not is_copy and not os.path.lexists(path):
             return None
         with contextlib.suppress(OSError, msgspec.DecodeError):
             checksum, _, body = read_bounded(path).partition(b"\n")
             if checksum == _checksum(body):
-                return msgspec.json.decode(body, type=Membership)
+                return msgspec.structs.replace(msgspec.json.decode(body, type=Membership), is_copy=is_copy)
+        if is_copy:
+            raise StartRefused(
+                f"{self._directory} was refused as a copy; if it is none, delete {self._directory / COPY}"
+            )
         raise DamagedRecord(f"{path} is damaged or unreadable")
 
     def save(self, membership: Membership) -> None:
-        body = msgspec.json.encode(membership) + b"\n"
+        if membership.is_copy:
+            replace_file(self._directory / COPY, _COPY_TEXT)
+        body = msgspec.json.encode(msgspec.structs.replace(membership, is_copy=False)) + b"\n"
         replace_file(self._directory / MEMBER, _checksum(body) + b"\n" + body)
 
     async def update(self, membership: Membership) -> None:

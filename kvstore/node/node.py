@@ -1,6 +1,7 @@
 """Builds, starts and stops one node.
 
-Start: directory, stores, HTTP server (founding members query each other), bootstrap or join, Raft groups, gossip.
+Start: directory, stores, the check for a second process, HTTP server (founding members query each other), bootstrap or
+join, Raft groups, gossip.
 Stop: transfer leadership, leave gossip, finish requests in flight, stop the groups, close the stores. A kill at any
 point is equally safe.
 
@@ -46,6 +47,7 @@ from kvstore.meta.policy_cache import PolicyCache
 from kvstore.meta.replacement import Membership
 from kvstore.node.components import MemberStore, NodeServer, NodeStores, NodeTransport
 from kvstore.node.credentials import Credentials
+from kvstore.node.duplicates import DuplicateGuard, refuse_lost_copy
 from kvstore.node.gauges import add_byte_gauges, add_tls_gauge
 from kvstore.node.gossip import NodeGossip
 from kvstore.node.health_file import add_rewrites, load_health
@@ -196,6 +198,7 @@ class Node:
             return
         peers = self.make_peers()
         self.exits.push_async_callback(peers.close)
+        await refuse_lost_copy(self.config, self._members, peers, self.clock)
         await set_aside_if_safe(lost, self.config, self._members, peers, self.rng, self.set_aside)
         await self.exits.aclose()
         self.verifies = False
@@ -236,6 +239,9 @@ class Node:
         self._cluster_clock = environment.cluster_time.clock
         peers = self.make_peers()
         self.exits.push_async_callback(peers.close)
+        if (known := stored.membership()) is not None:
+            guard = DuplicateGuard(self.config, self._members, peers, self.clock, known)
+            await guard.check(stored.current.boots if stored.current.cluster else None)
         transport = self.make_transport()
         self._host = host = HostDriver(environment, on_fatal=self.on_fatal)
         scrubber = Scrubber(host, stores.log, stores.state, suspect=stores.was_checked or bool(stores.rewrites))
@@ -294,6 +300,8 @@ class Node:
         add_byte_gauges(self.metrics, host, transport, stores.log, stores.state)
         self._start_cluster_tasks(coordinator, placement_service, membership)
         self._start_disk_tasks(environment, stores, scrubber)
+        guard = DuplicateGuard(self.config, self._members, peers, self.clock, membership)
+        self._spawn(guard.watch(gossip.claims, boot=environment.boot, started_ms=started_ms), "duplicates")
 
     def _bind_etcd(self) -> None:
         if not self.config.etcd_listen:

@@ -32,6 +32,13 @@ class Member(TypedDict):
     ]
 
 
+class Duplicate(TypedDict):
+    name: str
+    address: Annotated[str, about("Of the member.")]
+    second_address: Annotated[str, about("Of the second process. A cloned machine may advertise the member's.")]
+    age_ms: Annotated[Count, about("Since it was last seen.")]
+
+
 class Joined(TypedDict):
     cluster: str
     name: str

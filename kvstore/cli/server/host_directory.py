@@ -20,6 +20,7 @@ from collections.abc import Iterator
 from pathlib import Path
 
 from kvstore.base.errors import StartRefused
+from kvstore.node.member_file import COPY
 from kvstore.recovery.findings import report_paths
 from kvstore.storage.directory import FORMAT, LOCK, LOST_PREFIX, MEMBER, OWN_FILES, holder, lock_directory
 from kvstore.storage.disk_watch import RESERVE
@@ -29,7 +30,7 @@ from kvstore.system.private_files import create_private, make_private_directory
 REMOVED = "REMOVED"
 MOVING = "node-1.moving"
 _NODE = re.compile(r"node-([1-9][0-9]{0,3})")
-_OWN = (*OWN_FILES, MEMBER, RESERVE)  # in the order of the move; other files may be the user's
+_OWN = (*OWN_FILES, MEMBER, COPY, RESERVE)  # in the order of the move; other files may be the user's
 
 
 def node_directory(root: Path, number: int) -> Path:
