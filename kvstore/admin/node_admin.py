@@ -288,7 +288,8 @@ class NodeAdmin:
     # -- see admin/status and admin/readiness ------------------------------------------------------------------------
 
     def status(self) -> documents.Status:
-        return {**self._status.status(), "replacing": self._membership.replacement.asking()}
+        replacing = self._membership.replacement.asking()
+        return {**self._status.status(), "replacing": replacing, "duplicates": self.duplicates.describe()}
 
     def shards(self) -> list[documents.Shard]:
         return self._status.shards()

@@ -31,7 +31,7 @@ pytestmark = pytest.mark.slow
 
 @pytest.fixture
 async def cluster() -> AsyncIterator[LocalCluster]:
-    async with LocalCluster(nodes=3, **QUICK) as cluster:
+    async with LocalCluster(nodes=3, cluster_secrets=(b"s" * 32,), **QUICK) as cluster:
         await replicated(cluster)
         yield cluster
 
@@ -89,7 +89,7 @@ async def restart(cluster: LocalCluster) -> Node:
 
 
 def reported(node: Node) -> list[tuple[str, str, str]]:
-    return [(one["name"], one["address"], one["second_address"]) for one in node.admin.duplicates.describe()]
+    return [(one["name"], one["address"], one["second_address"]) for one in node.admin.status()["duplicates"]]
 
 
 async def is_gone(cluster: LocalCluster, node: str) -> None:

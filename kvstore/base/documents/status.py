@@ -5,6 +5,7 @@ from typing import Annotated, NotRequired, TypedDict
 
 from kvstore.base.damage import Repair
 from kvstore.base.documents.fields import Amount, Count, about, one_of, schema, since
+from kvstore.base.documents.placement import Duplicate
 from kvstore.base.documents.shards import ConsistencyReport
 from kvstore.base.health import Ailment
 
@@ -220,6 +221,9 @@ class Status(TypedDict):
     shards: list[ReplicaStatus]
     replacing: NotRequired[
         Annotated[list[str], since("0.5", "Ids of members that ask to replace a lost directory.", always=False)]
+    ]
+    duplicates: NotRequired[
+        Annotated[list[Duplicate], since("0.6", "Second processes of members, in the last 15 minutes.", always=False)]
     ]
 
 

@@ -119,7 +119,8 @@ def counted_events(evidence: Evidence) -> Iterator[Finding]:
 
 
 def restarts(evidence: Evidence) -> Iterator[Finding]:
-    """Every node of a host reports the same ones."""
+    """Processes that were refused or restarted. Every node of a host reports the same restarts."""
+    yield from _duplicates(evidence)
     ages: dict[str, float] = {}
     for status in evidence.statuses.values():
         if "health" in status:
@@ -134,6 +135,25 @@ def restarts(evidence: Evidence) -> Iterator[Finding]:
                 why="the node hung, exited or refused to start; the host's log has the cause",
                 next=["KvstoreNodeRestarted in docs/alerts.md"],
             )
+
+
+def _duplicates(evidence: Evidence) -> Iterator[Finding]:
+    """Several nodes report the same ones."""
+    seen = [one for status in evidence.statuses.values() for one in status.get("duplicates", ())]
+    seen.sort(key=lambda one: -one["age_ms"])
+    for (name, second), one in sorted({(one["name"], one["second_address"]): one for one in seen}.items()):
+        place = f"at {second}" if second != one["address"] else "on another machine that advertises that address"
+        yield Finding(
+            check="node_duplicate",
+            level=WARNING,
+            what=f"{name} at {one['address']} has a second process {place}, refused "
+            f"{duration_text(one['age_ms'] / 1_000)} ago",
+            why="one of their data directories is a copy of the other, and only one may run",
+            next=[
+                f"stop the second process and its supervisor; do not remove {name} while it runs",
+                "A copy of a node in docs/failures.md",
+            ],
+        )
 
 
 def leader_changes(evidence: Evidence) -> Iterator[Finding]:
