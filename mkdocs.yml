@@ -79,6 +79,7 @@ nav:
       - failures.md
       - disk-damage.md
       - consistency-check.md
+      - disk-snapshots.md
       - recovery.md
   - Reference:
       - limits.md

@@ -7,13 +7,17 @@ Called by: admin/status (describe), admin/observation (summary).
 
 from __future__ import annotations
 
+import contextlib
 from collections import Counter
 from itertools import product
+from pathlib import Path
 
 from kvstore.base import documents
 from kvstore.base.damage import JOURNAL_FILE, LOG_FILE, STATE_FILE, Finding, Repair
 from kvstore.base.damage_text import is_current, place_text, repair_text
 from kvstore.replica.environment import Environment
+from kvstore.storage import lost_copies
+from kvstore.system.presence import is_absent
 
 OVERDUE_SECONDS_MIN = 3_600  # a short interval does not make a pass fast
 
@@ -43,7 +47,11 @@ class DiskReport:
         """`started_ms`: on the boot clock."""
         self._environment = environment
         self._started_ms = started_ms
+        self._diverged: list[Path] = []  # files are set aside only during a start
+        with contextlib.suppress(OSError):
+            self._diverged = lost_copies.copies(environment.config.data, lost_copies.DIVERGED)
         metrics = environment.metrics
+        metrics.add_gauge("kvstore_diverged_directories", lambda: {"": len(self._kept())})
         metrics.add_gauge("kvstore_disk_findings", self._counts)
         metrics.add_gauge("kvstore_scrub_age_seconds", lambda: {"": self._scrub_age_seconds()})
         metrics.add_gauge("kvstore_scrub_age_limit_seconds", lambda: {"": self._scrub_age_limit_seconds()})
@@ -54,7 +62,16 @@ class DiskReport:
     def describe(self) -> documents.Disk:
         """The `disk` section of the status."""
         findings = self._environment.disk_health.findings
-        return {"findings": [{**_damage(one), "detail": one.detail} for one in findings], "scrub": self._scrub()}
+        return {
+            "findings": [{**_damage(one), "detail": one.detail} for one in findings],
+            "scrub": self._scrub(),
+            "diverged": self._kept(),
+        }
+
+    def _kept(self) -> list[str]:
+        with contextlib.suppress(OSError):
+            self._diverged = [path for path in self._diverged if not is_absent(path)]
+        return [path.name for path in self._diverged]
 
     def summary(self) -> documents.DiskSummary:
         """Like `describe`, with `current_findings`."""

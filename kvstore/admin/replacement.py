@@ -42,6 +42,7 @@ logger = logging.getLogger(__name__)
 CONFIRM_MS = 2_000  # for one shard's leader to reach its majority
 CONFIRMING_MAX = 256  # shards at once, on one leader's node
 ASKING_MS = 15_000  # a node that waits for its replacement asks again sooner
+SPARED_MS = 30_000  # by then, a member that was allowed to stop shows as down
 
 
 class ReplacementAdmin:
@@ -72,7 +73,9 @@ class ReplacementAdmin:
         self._removing = removing
         self._join = join
         self._asked_ms: dict[str, int] = {}  # by former node id, on the boot clock
+        self._spared = "", 0  # the last member that was allowed to stop, and until when no other is
         self.handlers = [
+            calls.spare_member.handled_by(self._spare_here),
             calls.admit_replacement.handled_by(self._admit),
             calls.replace_member.handled_by(self._replace_here),
             calls.confirm_majorities.handled_by(self._confirm_here),
@@ -147,7 +150,26 @@ class ReplacementAdmin:
                 obstacle=f"{name} is registered at {former.address}, where this process does not answer, so this "
                 f"directory may be a copy (it can replace {name} once that has been down for dead_after_seconds)"
             )
-        view = driver.view
+        return await self._can_do_without(node, name)
+
+    async def _spare_here(self, *, cluster: str, node: str) -> Verdict:
+        """Whether a running member may stop to replace itself. One at a time, or each could count on the other."""
+        self._check_cluster(cluster)
+        clock = self._environment.clock
+        async with self._removing:
+            self._node.led(META_SHARD)
+            if not self._placement.placement_service.driver.ready:
+                return Verdict(obstacle=WARMING_UP)
+            other, until_ms = self._spared
+            if other != node and clock.boot_ms() < until_ms:
+                return Verdict(obstacle=f"{self._environment.name_of(other)} goes first")
+            verdict = await self._can_do_without(node, self._environment.name_of(node))
+            if verdict.accepted:
+                self._spared = node, clock.boot_ms() + SPARED_MS
+            return verdict
+
+    async def _can_do_without(self, node: str, name: str) -> Verdict:
+        view = self._placement.placement_service.driver.view
         shards = [shard for _, shard in sorted(view.shards.items()) if node in shard.nodes]
         for shard in shards:
             if node in shard.voters and len(shard.voters) <= 2:

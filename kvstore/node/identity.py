@@ -110,9 +110,9 @@ class StoredIdentity:
         """
         known = self.membership()
         assert known is not None
-        own = msgspec.structs.replace(known, replaces=None, address=self._config.advertise_address)
+        own = msgspec.structs.replace(known, replaces=None, diverged="", address=self._config.advertise_address)
         former = known.replaces
-        if former is not None and not health.replacements():
+        if former is not None and not (known.diverged or health.replacements()):
             health.add(former.file, NO_SHARD, former.reason, Repair.REBUILDING)  # see node/replacement
         if self._format_damage:
             logger.warning("%s; it was written again", self._format_damage)

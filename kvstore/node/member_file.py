@@ -89,7 +89,9 @@ class MemberFile:
             membership = self.load()
             if not lost_copies.is_moving(self._directory):
                 lost_copies.begin_move(self._directory, why)
-            cluster = membership.cluster if membership is not None and membership.replaces else ""
+            cluster = ""
+            if membership is not None and membership.replaces:
+                cluster = lost_copies.DIVERGED if membership.diverged else membership.cluster
             return lost_copies.finish_move(self._directory, cluster, self._now_seconds())
 
     def finish_set_aside(self) -> None:

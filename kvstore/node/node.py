@@ -54,7 +54,7 @@ from kvstore.node.health_file import add_rewrites, load_health
 from kvstore.node.http import NodeHttp, bind
 from kvstore.node.identity import StoredIdentity
 from kvstore.node.member_file import MemberFile
-from kvstore.node.replacement import ReplacementUpkeep, set_aside_if_safe
+from kvstore.node.replacement import ReplacementUpkeep, set_aside_if_safe, stored_divergence
 from kvstore.node.wiring import NodeEvents, limit_stores, start_modules
 from kvstore.placement.coordinator import Coordinator
 from kvstore.placement.service import PlacementService
@@ -72,7 +72,7 @@ from kvstore.service.tenants import Tenants
 from kvstore.service.watch.hub import WatchHub
 from kvstore.storage.directory import HEALTH, DataDirectory, DiskWatch
 from kvstore.storage.disk_watch import disk_space, reserved_bytes
-from kvstore.storage.errors import DirectoryLost, FileDamaged
+from kvstore.storage.errors import DirectoryLost, FileDamaged, FilesDiverged
 from kvstore.storage.gauges import add_storage_gauges
 from kvstore.storage.log.store import LmdbLogStore
 from kvstore.storage.os_limits import comes_from_lmdb, explain_limit
@@ -189,6 +189,7 @@ class Node:
             self._members.finish_set_aside()
         except (OSError, DamagedRecord) as error:
             raise StartRefused(f"can't finish setting the files in {self.config.data} aside: {error}") from error
+        await self._set_aside_if_diverged()
         lost = await self._try_start(started_ms)
         if lost is not None and not self.verifies:
             logger.error("%s", lost)
@@ -196,13 +197,28 @@ class Node:
             lost = await self._try_start(started_ms)
         if lost is None:
             return
+        await self._set_aside_if_safe(lost)
+        await self._start(started_ms)
+
+    async def _set_aside_if_safe(self, lost: DirectoryLost) -> None:
         peers = self.make_peers()
         self.exits.push_async_callback(peers.close)
-        await refuse_lost_copy(self.config, self._members, peers, self.clock)
-        await set_aside_if_safe(lost, self.config, self._members, peers, self.rng, self.set_aside)
-        await self.exits.aclose()
+        try:
+            await refuse_lost_copy(self.config, self._members, peers, self.clock)
+            await set_aside_if_safe(lost, self.config, self._members, peers, self.rng, self.set_aside)
+        finally:
+            await self.exits.aclose()
         self.verifies = False
-        await self._start(started_ms)
+
+    async def _set_aside_if_diverged(self) -> None:
+        """If the cluster needs these files after all, the node runs on them again, and asks anew."""
+        if evidence := stored_divergence(self._members):
+            try:
+                await self._set_aside_if_safe(DirectoryLost(evidence))
+            except StartRefused as obstacle:
+                if not stored_divergence(self._members):  # they have begun to move
+                    raise
+                logger.warning("starting with the present files: %s", obstacle.__cause__ or obstacle)
 
     async def _try_start(self, started_ms: int) -> DirectoryLost | None:
         """If the files are damaged, release everything and return the reason."""
@@ -257,19 +273,7 @@ class Node:
             self.has_founded = bool(stored.current.founders)
         identity, membership = stored.current, stored.record_membership(environment.disk_health)
         environment.cluster_version.learn(identity.cluster_version)
-        transport.identify(
-            Identity(
-                cluster=identity.cluster,
-                node=identity.node,
-                name=self.name,
-                boot=environment.boot,
-                address=self.address,
-                wall_ms=self.clock.wall_ms,
-            )
-        )
-        for name, node, address in identity.founders:
-            if node != identity.node:
-                environment.addresses[node] = NodeAddress(name, address)
+        self._introduce(identity, environment, transport)
 
         self._gossip = gossip = self.make_gossip(identity, environment, host, transport, endpoint)
         shard_map = ShardMap(host.core)
@@ -302,6 +306,22 @@ class Node:
         self._start_disk_tasks(environment, stores, scrubber)
         guard = DuplicateGuard(self.config, self._members, peers, self.clock, membership)
         self._spawn(guard.watch(gossip.claims, boot=environment.boot, started_ms=started_ms), "duplicates")
+
+    def _introduce(self, identity: NodeIdentity, environment: Environment, transport: NodeTransport) -> None:
+        """Tell the transport who this node is, and the host where the other founders are."""
+        transport.identify(
+            Identity(
+                cluster=identity.cluster,
+                node=identity.node,
+                name=self.name,
+                boot=environment.boot,
+                address=self.address,
+                wall_ms=self.clock.wall_ms,
+            )
+        )
+        for name, node, address in identity.founders:
+            if node != identity.node:
+                environment.addresses[node] = NodeAddress(name, address)
 
     def _bind_etcd(self) -> None:
         if not self.config.etcd_listen:
@@ -381,8 +401,7 @@ class Node:
         self.metrics.add_gauge("kvstore_operators", placement_service.counts)
         self.metrics.add_gauge("kvstore_placement_shards", placement_service.shard_counts)
         self._spawn(self.admin.retention.run(), "retention")
-        health = self.host.environment.disk_health
-        upkeep = ReplacementUpkeep(membership, self._members, self.admin, self.gossip.driver, health)
+        upkeep = ReplacementUpkeep(membership, self._members, self.admin, self.gossip.driver, self.host.core)
         self._spawn(upkeep.run(), "membership")
         if self.etcd is not None:
             self._spawn(self.etcd.open_listeners(), "etcd-listeners")
@@ -653,7 +672,7 @@ class Node:
             error = FileDamaged(str(error), file=error.file)
         logger.critical("fatal: %s", explain_limit(error, self.config.data) or repr(error))
         if not self.fatal.done():
-            if isinstance(error, FileDamaged) and self._stores is not None:
+            if isinstance(error, FileDamaged) and not isinstance(error, FilesDiverged) and self._stores is not None:
                 self._stores.on_damage(error)
             self.fatal.set_result(error)
 

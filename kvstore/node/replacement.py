@@ -6,6 +6,9 @@
 4. Once the cluster has restored every replica, the damage counts as repaired, and the old files may be deleted
    (`ReplacementUpkeep`).
 
+A node with a diverged replica takes the same steps, since its other shards, ids and tombstones come from the same
+abandoned history. It keeps running until the cluster can do without it, and never deletes the old files.
+
 Invariant: no file moves before step 1 succeeds, and none is deleted before step 4.
 """
 
@@ -21,15 +24,16 @@ import msgspec
 from kvstore.admin import calls
 from kvstore.admin.node_admin import NodeAdmin
 from kvstore.base.config import NodeConfig
-from kvstore.base.damage import NO_SHARD, DiskHealth, Repair
+from kvstore.base.damage import NO_SHARD, Repair
 from kvstore.base.errors import DamagedRecord, KVError, StartRefused
 from kvstore.base.ids import META_SHARD, random_id
+from kvstore.host.core import HostCore
 from kvstore.meta.member_status import Gossip
 from kvstore.meta.replacement import Former, Membership, ReplacementApi, request_replacement
 from kvstore.node.components import MemberStore
 from kvstore.storage.directory import MEMBER
-from kvstore.storage.errors import DirectoryLost
-from kvstore.storage.lost_copies import COPIES_MAX
+from kvstore.storage.errors import DirectoryLost, FilesDiverged
+from kvstore.storage.lost_copies import COPIES_MAX, DIVERGED
 from kvstore.transport.quiet_log import QuietLog
 
 logger = logging.getLogger(__name__)
@@ -53,12 +57,21 @@ async def set_aside_if_safe(
             try:
                 successor = await _approved_successor(lost, config, store, peers, rng)
             except StartRefused as obstacle:
-                raise type(obstacle)(_refusal(lost, config, str(obstacle))) from None
+                raise type(obstacle)(_refusal(lost, config, str(obstacle))) from obstacle
             store.save_intent(successor)
             copy = set_aside(str(lost))
     except (OSError, DamagedRecord) as error:
         raise StartRefused(f"{lost}; can't set the files in {config.data} aside: {error}") from error
     logger.error("%s; the files were moved to %s, and this node replaces its former member", lost, copy)
+
+
+def stored_divergence(store: MemberStore) -> str:
+    """Why the last run decided to set its files aside, or "" if it did not or they have moved."""
+    try:
+        own = store.load()
+    except (OSError, DamagedRecord):  # the start reports that
+        return ""
+    return own.diverged if own is not None and own.replaces is None else ""
 
 
 async def _approved_successor(
@@ -96,17 +109,19 @@ def _refusal(lost: DirectoryLost, config: NodeConfig, obstacle: str) -> str:
 
 
 class ReplacementUpkeep:
-    """Keeps the stored membership intact and its peers current, and deletes old files that are no longer needed."""
+    """Keeps the stored membership intact and its peers current, and deletes old files that are no longer needed.
 
-    def __init__(
-        self, own: Membership, store: MemberStore, admin: NodeAdmin, gossip: Gossip, health: DiskHealth
-    ) -> None:
+    `run` ends with FilesDiverged when the node should stop to replace itself.
+    """
+
+    def __init__(self, own: Membership, store: MemberStore, admin: NodeAdmin, gossip: Gossip, core: HostCore) -> None:
         assert own.replaces is None
         self._own = own
         self._store = store
         self._admin = admin
         self._gossip = gossip
-        self._health = health
+        self._core = core
+        self._health = core.environment.disk_health
         self._quiet = QuietLog(logger)
 
     async def run(self) -> None:
@@ -119,6 +134,8 @@ class ReplacementUpkeep:
             due = self._gossip.now() >= check_at
             try:
                 await self._record_peers(verify=due)
+                if self._core.diverged():
+                    await self._leave_if_spared()
                 if due:
                     check_at = self._gossip.now() + CHECK_SECONDS
                     await self._delete_copies()
@@ -148,6 +165,26 @@ class ReplacementUpkeep:
             self._warn("damage", f"{error}; writing it again")
             await self._store.update(self._own)
             self._health.add(MEMBER, NO_SHARD, str(error), Repair.REWRITTEN)
+
+    async def _leave_if_spared(self) -> None:
+        obstacle = await self._obstacle()
+        if not (groups := self._core.diverged()):  # the majority was on its side
+            return
+        evidence = f"the files hold another history than the leader of shard {groups[0]}"
+        if obstacle:
+            self._warn("diverged", f"{evidence}; this node does not replace itself yet, because {obstacle}")
+            return
+        await self._store.update(msgspec.structs.replace(self._own, diverged=evidence))
+        raise FilesDiverged(evidence)
+
+    async def _obstacle(self) -> str:
+        if len(self._store.copies(DIVERGED)) >= COPIES_MAX:
+            return f"it already keeps {COPIES_MAX} such directories (lost-*-{DIVERGED}-*)"
+        try:
+            call = calls.spare_member(cluster=self._own.cluster, node=self._own.node)
+            return (await self._admin.at_leader(META_SHARD, call)).obstacle
+        except KVError as error:
+            return f"the cluster cannot confirm that it can do without it: {error.message}"
 
     async def _is_restored(self) -> bool:
         call = calls.replicas_restored(cluster=self._own.cluster)

@@ -39,3 +39,14 @@ class FileDamaged(DamagedRecord):
         super().__init__(f"{file} is damaged: {text}")
         self.file = file
         self.text = text
+
+
+class FilesDiverged(FileDamaged):
+    """The files are intact, but hold another history than the cluster. The next start sets them aside.
+
+    It is a FileDamaged because the program that runs the node has the same to do: stop it and start its successor.
+    """
+
+    def __init__(self, text: str) -> None:
+        DamagedRecord.__init__(self, text)
+        self.file, self.text = "", text

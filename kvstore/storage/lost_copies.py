@@ -2,6 +2,7 @@
 
     lost-moving/              a move in progress
     lost-TIME-CLUSTER-XXXX/   the files, and REASON; TIME is UTC, and CLUSTER the start of the cluster id
+    lost-TIME-diverged-XXXX/  likewise, for files that hold another history. Only an operator deletes them
 
 The copies stay inside the data directory, which may be a mount point or a link.
 
@@ -31,6 +32,7 @@ FREE_FRACTION_MIN = 0.3  # of the disk; with less free, no copy is kept for insp
 
 MOVING = LOST_PREFIX + "moving"
 REASON = "REASON"
+DIVERGED = "diverged"  # in place of a cluster id
 _TIME = "%Y%m%dT%H%M%S"
 _NAME = re.compile(LOST_PREFIX + r"(\d{8}T\d{6})-(\w+)-[0-9a-f]{4}")
 _CLUSTER_CHARACTERS = 8

@@ -20,6 +20,7 @@ admit_replacement {SUCCESSION,"dry_run":true} {"accepted":true,"obstacle":"","fi
 replace_member {SUCCESSION,"dry_run":false} {"accepted":false,"obstacle":"o","final":true}
 confirm_majorities {"node":"i","shards":[1,2],"without":"j"} {"shards":[2]}
 replicas_restored {"cluster":"c"} {"restored":true}
+spare_member {"cluster":"c","node":"i"} {"accepted":false,"obstacle":"o","final":false}
 whereabouts {"cluster":"c","node":"i"} {"boot":"","uptime_ms":0,"member":["i","n","a:1",7,3,{},"0.6.0"]}
 note_duplicate {"cluster":"c","node":"i","second":"b:1"} {}
 note_duplicate {"cluster":"c","node":"i","second":"b:1","address":"a:1"} {}

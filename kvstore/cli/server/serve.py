@@ -185,7 +185,7 @@ async def run_node(settings: ServeSettings, *, supervised: bool = False) -> int:
             if stop.is_set():
                 log.info("stopped")
                 return 0
-            log.warning("starting again to repair the damaged file")
+            log.warning("starting again to repair the data directory")
             node = node.successor()
     finally:
         guard.limit(0)
