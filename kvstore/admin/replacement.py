@@ -127,7 +127,7 @@ class ReplacementAdmin:
             records = await self._current_records()
             known = records.named(member.name)
             if known is not None and known.record.node == former:
-                verdict = await self._judge(known.record, member, dry_run=dry_run)
+                verdict = await self._judge(known.record, member, dry_run)
                 if verdict.accepted and not dry_run:
                     await self._replace(known, member)
                 return verdict
@@ -139,7 +139,7 @@ class ReplacementAdmin:
             await self._join(name=member.name, node_id=member.node, address=member.address, labels=member.labels)
         return Verdict(accepted=True)
 
-    async def _judge(self, former: MemberRecord, successor: MemberRecord, *, dry_run: bool) -> Verdict:
+    async def _judge(self, former: MemberRecord, successor: MemberRecord, dry_run: bool) -> Verdict:
         driver, name, node = self._placement.placement_service.driver, former.name, former.node
         if self._gossip.alive(node):
             return Verdict(obstacle=f"the cluster still counts {name} at {former.address} as running")
