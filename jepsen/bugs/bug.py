@@ -14,6 +14,7 @@ from dataclasses import dataclass, field
 from typing import Any, Protocol
 
 from jepsen.bugs.patch import Patch, StalePatch, all_applied
+from jepsen.faults.catalogue import COPIES
 from jepsen.raft_sim.world import run_world
 from jepsen.sim import plan, swarm
 from jepsen.sim.faults import SECONDS
@@ -94,7 +95,8 @@ class Store:
 
     def _plan(self, seed: int) -> Plan:
         drawn = swarm.draw(seed, (self.workload,), self.nemeses)
-        drawn = dataclasses.replace(drawn, **{"nemeses": self.nemeses, **SHORT, **self.options})
+        nemeses = tuple(name for name in self.nemeses if name not in COPIES)
+        drawn = dataclasses.replace(drawn, **{"nemeses": nemeses, **SHORT, **self.options})
         with all_applied(self.ground):
             return plan.draw(drawn, SIMULATED, SECONDS)
 

@@ -40,8 +40,9 @@ def fault_help(injector: catalogue.Injector) -> str:
     faults = catalogue.descriptions(injector)
     groups = catalogue.groups(injector, faults)
     rows = "\n".join(f"  {name:18} {description}" for name, description in faults.items())
-    members = "; ".join(f"{group} ({', '.join(groups[group])})" for group in ("partition", "disk"))
-    return f"\b\nFaults:\n{rows}\n\nGroups: all (except {', '.join(catalogue.BY_NAME_ONLY)}); none; {members}."
+    members = "; ".join(f"{group} ({', '.join(groups[group])})" for group in groups if group not in ("all", "none"))
+    left_out = ", ".join(name for name in faults if name not in groups["all"])
+    return f"\b\nFaults:\n{rows}\n\nGroups: all (except {left_out}); none; {members}."
 
 
 def permanent_option(injector: catalogue.Injector) -> Callable[[F], F]:

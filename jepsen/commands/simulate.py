@@ -57,7 +57,7 @@ class Seeds(click.ParamType[range]):
 )  # fmt: skip
 @click.option(
     "--nemesis", "nemeses", type=Names(tuple(FAULTS), GROUPS), default="all", show_default=True,
-    help="Faults or groups, listed below. Each seed picks a subset.",
+    help="Faults or groups, listed below. Each seed picks a subset, and one fault of the group copies.",
 )  # fmt: skip
 @permanent_option("sim")
 @click.option("--jobs", type=click.IntRange(1, 64), help="Worker processes.  [default: one per CPU]")
@@ -145,6 +145,7 @@ class Total:
         self.bad = 0
         self.unknown = 0
         self.compared = 0
+        self.unrecovered = 0
 
     def add(self, result: Result) -> None:
         self.seeds += 1
@@ -155,6 +156,7 @@ class Total:
         self.bad += result.valid is False
         self.unknown += result.valid is None
         self.compared += result.states + result.digests
+        self.unrecovered += result.unrecovered
 
     @property
     def valid(self) -> bool | None:
@@ -164,6 +166,7 @@ class Total:
         return (
             f"{self.seeds} seeds, {self.bad} failed, {self.unknown} unknown; {self.operations} operations, "
             f"{self.faults.total()} faults, {self.compared} states compared, {self.virtual:.0f} simulated seconds"
+            + (f"; {self.unrecovered} did not recover from a rollback, and said so" if self.unrecovered else "")
         )
 
     def speed(self, spent: float) -> str:

@@ -16,7 +16,7 @@ Injector = Literal["real", "sim"]
 @dataclass(frozen=True, slots=True)
 class FaultSpec:
     description: str
-    group: Literal["partition", "disk"] | None = None
+    group: Literal["partition", "disk", "copies"] | None = None
     only: Injector | None = None  # None if both injectors implement it
     permanent: bool = False  # `--permanent` accepts it: its classes have `inject_on`
 
@@ -63,11 +63,18 @@ CATALOGUE = {
     "membership": FaultSpec("Add a node, then remove one."),
     "lose-node": FaultSpec("Kill a node permanently, await repair, then replace it.", only="real"),
     "kill-for-ever": FaultSpec("Kill a node permanently and add a replacement.", only="sim"),
+    "rollback-one": FaultSpec("Restore one node's directory from an older copy.", group="copies", only="sim"),
+    "rollback-majority": FaultSpec("Restore most directories, from different moments.", group="copies", only="sim"),
+    "rollback-all": FaultSpec("Restore all directories, from different moments.", group="copies", only="sim"),
+    "clone": FaultSpec("Start a copy of a running node at another address.", group="copies", only="sim"),
+    "empty": FaultSpec("Restart a node on an empty directory, with its usual flags.", group="copies", only="sim"),
 }
+COPIES = tuple(name for name, spec in CATALOGUE.items() if spec.group == "copies")
+"""Real nodes meet these in the rounds of jepsen/damage."""
 UNGROUPED = {("sim", "flapping"), ("sim", "bad-page")}
 """Exceptions to the groups above. Adding a fault to a group would change the runs that existing seeds produce."""
 BY_NAME_ONLY = ("stall-log", "stall-state", "cut-link")
-"""Not even in `all`, for the same reason."""
+"""Not even in `all`, for the same reason. Nor are COPIES."""
 
 
 class Named(Protocol):
@@ -97,8 +104,9 @@ def groups(injector: Injector, names: Collection[str]) -> dict[str, tuple[str, .
     def members(group: str) -> tuple[str, ...]:
         return tuple(name for name in names if CATALOGUE[name].group == group and (injector, name) not in UNGROUPED)
 
-    every = tuple(name for name in names if name not in BY_NAME_ONLY)
-    return {"none": (), "partition": members("partition"), "disk": members("disk"), "all": every}
+    every = tuple(name for name in names if name not in BY_NAME_ONLY + COPIES)
+    named = {group: found for group in ("partition", "disk", "copies") if (found := members(group))}
+    return {"none": (), **named, "all": every}
 
 
 def permanent(injector: Injector) -> tuple[str, ...]:

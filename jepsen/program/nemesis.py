@@ -16,6 +16,8 @@ from jepsen.sim.faults import FAULTS, GROUPS, Attack, Fault
 from jepsen.sim.faults.administration import SHARDS_MAX, Administration
 
 DEFAULT = ("kill", "kill-all", "pause", "restart", *GROUPS["partition"], "slow", "lossy", "transfer", "split", "merge")
+OFFERED = tuple(name for name in (*FAULTS, *GROUPS) if name not in ("copies", *GROUPS["copies"]))
+"""Copies and rollbacks test the store's own checks, and some need a phase that a program does not have."""
 FAULTY_WAKEUPS = 8  # later wake-ups from a skip get faults ever more rarely, because recovery cannot be skipped
 
 
@@ -25,8 +27,8 @@ def fault_names(faults: bool | str | Iterable[str] | None) -> list[str]:
         faults = DEFAULT if faults else ()
     found: set[str] = set()
     for name in faults.split(",") if isinstance(faults, str) else faults:
-        if name not in FAULTS and name not in GROUPS:
-            raise ValueError(f"unknown fault {name!r}; choose from {', '.join((*FAULTS, *GROUPS))}")
+        if name not in OFFERED:
+            raise ValueError(f"unknown fault {name!r}; choose from {', '.join(OFFERED)}")
         found.update(GROUPS.get(name, (name,)))
     return sorted(found)
 

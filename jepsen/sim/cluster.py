@@ -22,7 +22,7 @@ from jepsen.sim.node import SimClock, SimNode
 from jepsen.sim.swarm import Swarm
 from jepsen.sim.wire import SimConnector
 from kvstore.base.config import NodeConfig, ReadMode
-from kvstore.base.errors import KVError, StartedTooEarly
+from kvstore.base.errors import KVError, StartedTooEarly, StartRefused
 from kvstore.base.ids import DEFAULT_KEYSPACE_NAME, META_SHARD
 from kvstore.client import Client
 from kvstore.replica.replica import Replica
@@ -42,6 +42,7 @@ ADMIN_SECONDS_MAX = 10.0
 POLL_SECONDS = 0.05
 START_AGAIN_SECONDS_MAX = 300.0
 START_PAUSES_MAX = 40
+COPY_LIVES = 1_000_000
 REMOVALS_MAX = 100
 REMOVAL_PAUSE_SECONDS = 1.0
 
@@ -104,6 +105,14 @@ class SimCluster:
         self.machines[name] = machine
         return machine
 
+    def beside(self, original: Machine) -> Machine:
+        """A machine for a copy of the node, at another address. Its user calls `boot` and `crash`."""
+        address = original.address.replace("10.0.0.", "10.0.1.")
+        machine = Machine(original.name, address, self.chance, SimClock(self.loop, 0), joins=False)
+        machine.is_copy, machine.disk_seconds = True, self.swarm.disk_seconds
+        machine.lives = original.lives * COPY_LIVES  # so that its processes draw other boot ids than the original's
+        return machine
+
     # -- life ------------------------------------------------------------------------------------------------------
 
     async def begin(self) -> None:
@@ -116,15 +125,16 @@ class SimCluster:
         for name in names:
             machine = self.machines[name]
             if not machine.running and not machine.retired:
-                self._boot(machine)
+                self.boot(machine)
 
-    def _boot(self, machine: Machine) -> None:
+    def boot(self, machine: Machine) -> None:
         machine.lives += 1
         machine.stopped = False
         process = machine.process = Process(self.loop, f"{machine.name}.{machine.lives}")
         machine.node = process.run(self._make_node, machine, process)
         machine.starting = process.spawn(machine.node.start(), f"start {process.name}")
-        machine.starting.add_done_callback(lambda task: self._on_started(machine, process, task))
+        if not machine.is_copy:
+            machine.starting.add_done_callback(lambda task: self._on_started(machine, process, task))
 
     def _make_node(self, machine: Machine, process: Process) -> SimNode:
         swarm = self.swarm
@@ -133,7 +143,7 @@ class SimCluster:
             name=machine.name,
             data=Path("/nowhere") / machine.name,
             listen=machine.address,
-            initial_cluster={} if machine.joins else self._founders,
+            initial_cluster={} if machine.joins or machine.is_copy else self._founders,
             join=self._others(machine) if machine.joins else (),
             read_mode=ReadMode(swarm.read_mode),
             tick_ms=swarm.tick_ms,
@@ -152,7 +162,8 @@ class SimCluster:
             machine=machine,
             rng=self._rng(machine, "node"),
         )
-        node.fatal.add_done_callback(lambda fatal: self._on_fatal(machine, process, fatal))
+        if not machine.is_copy:
+            node.fatal.add_done_callback(lambda fatal: self._on_fatal(machine, process, fatal))
         return node
 
     def _others(self, machine: Machine) -> tuple[str, ...]:
@@ -170,7 +181,7 @@ class SimCluster:
         if machine.damaged and isinstance(error, StartedTooEarly):  # it cannot reach the cluster to replace itself
             self._start_again(machine, process)
         elif error is not None:
-            self._on_end(machine, f"{process.name} did not start: {error!r}")
+            self._on_end(machine, f"{process.name} did not start", error)
         elif machine.node is not None:
             self.on_node(machine.name, machine.node)
 
@@ -181,7 +192,7 @@ class SimCluster:
             machine.reported = machine.reported or str(fatal.result())
             self._start_again(machine, process)
         else:
-            self._on_end(machine, f"{process.name} exited unexpectedly: {fatal.result()!r}")
+            self._on_end(machine, f"{process.name} exited unexpectedly", fatal.result())
 
     def _start_again(self, machine: Machine, process: Process) -> None:
         """Stop the node and start another, as `kvstore serve` does. A fault that ends it first also restarts it."""
@@ -195,21 +206,21 @@ class SimCluster:
                 elif not await self.stop(machine.name):
                     return
             except Exception as error:
-                self._crashed(f"{process.name} did not stop after finding a damaged file: {error!r}")
+                self.crashed(f"{process.name} did not stop after finding a damaged file: {error!r}")
             self.start(machine.name)
 
         task = self.loop.create_task(restart(), context=CONTEXT_OF_NOBODY.copy())
         self._restarts.add(task)
         task.add_done_callback(self._restarts.discard)
 
-    def _on_end(self, machine: Machine, text: str) -> None:
+    def _on_end(self, machine: Machine, text: str, error: BaseException) -> None:
         """Defer the exit until the current callback has finished."""
-        if machine.may_end or machine.retired:
+        if machine.may_end or machine.retired or (machine.may_be_refused and isinstance(error, StartRefused)):
             self.loop.call_soon(self.kill, machine.name, context=CONTEXT_OF_NOBODY.copy())
         else:
-            self._crashed(text)
+            self.crashed(f"{text}: {error!r}")
 
-    def _crashed(self, text: str) -> None:
+    def crashed(self, text: str) -> None:
         self.crashes.append(text)
         self.on_broken()
 
@@ -220,6 +231,10 @@ class SimCluster:
             if machine.process is None:
                 continue
             self.resume(name, run=False)
+            self.crash(machine)
+
+    def crash(self, machine: Machine) -> None:
+        if machine.process is not None:
             machine.process.kill()
             machine.disk.crash(self._rng(machine, "crash"))
             self._leave(machine)
@@ -257,10 +272,8 @@ class SimCluster:
             for task in self.loop.tasks_of(process)
             if not task.get_name().startswith(CHECKER_TASK_PREFIX)
         ]:
-            self._crashed(f"{process.name} has stopped and left tasks: {', '.join(left)}")
-        process.kill()
-        machine.disk.crash(self._rng(machine, "crash"))
-        self._leave(machine)
+            self.crashed(f"{process.name} has stopped and left tasks: {', '.join(left)}")
+        self.crash(machine)
         return True
 
     def retire(self, name: str) -> None:

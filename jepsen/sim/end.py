@@ -3,14 +3,17 @@
 from __future__ import annotations
 
 import asyncio
+from functools import partial
 
 from jepsen.sim.cluster import SimCluster, until
 from jepsen.sim.convergence import WHOLE_SECONDS_MAX, Floors, missing, too_much
 from jepsen.sim.invariants import InvariantChecker
 from jepsen.sim.ranges import Broken
 from jepsen.sim.shared_values import miscounted
+from jepsen.sim.verdicts import alarm
 
 QUIET_SECONDS = 0.5
+HEALTHY_SECONDS_MAX = 90.0  # a slow link is remembered for a minute
 
 
 async def at_the_end(cluster: SimCluster, invariants: InvariantChecker) -> None:
@@ -22,6 +25,7 @@ async def at_the_end(cluster: SimCluster, invariants: InvariantChecker) -> None:
         if not machine.damaged and (how := miscounted(machine.disk.state_env.current.data)):
             raise Broken("state", f"on {name}, {how}")
     invariants.check()
+    await _healthy(cluster)
     names = cluster.running
     stopped = [asyncio.get_running_loop().create_task(cluster.stop(name)) for name in names]
     await asyncio.gather(*stopped)
@@ -40,6 +44,12 @@ async def _whole(cluster: SimCluster, invariants: InvariantChecker) -> None:
         return None if why is None else f"the cluster did not converge: {why}"
 
     await until(lacking, seconds=WHOLE_SECONDS_MAX)
+
+
+async def _healthy(cluster: SimCluster) -> None:
+    for machine in cluster.machines.values():
+        machine.clock.offset_ms = 0  # a wrong clock is a fair reason for an alarm
+    await until(partial(alarm, cluster), seconds=HEALTHY_SECONDS_MAX)
 
 
 def _same(cluster: SimCluster, invariants: InvariantChecker) -> None:

@@ -10,6 +10,7 @@ Violations are reported under these names:
     ranges       the newest descriptors cover each keyspace without gaps or overlaps; ranges on a node do not
                  overlap; a descriptor's epoch and index determine its range and members
     risen        a removed replica never reappears: a node's replica ids for a shard only increase
+    verdict      a voter that has not followed its leader for ten seconds is named by the store's verdict
     bounds       every queue stays within its limit; the backlogs that admission counts equal the queued requests
 """
 
@@ -18,6 +19,7 @@ from __future__ import annotations
 import asyncio
 import hashlib
 from collections.abc import Callable, Iterable
+from contextlib import suppress
 from typing import cast
 
 import msgspec
@@ -25,6 +27,7 @@ import msgspec
 from jepsen.sim.cluster import CHECKER_TASK_PREFIX, SimCluster
 from jepsen.sim.node import SimNode
 from jepsen.sim.ranges import Broken, Ranges
+from jepsen.sim.verdicts import Stragglers
 from kvstore.base.errors import DamagedRecord
 from kvstore.base.limits import CLIENT_FRAMES_MAX, PENDING_READS_MAX, STAGED_BYTES_MAX, UNCOMMITTED_BYTES_MAX
 from kvstore.host.driver import HostDriver
@@ -49,16 +52,38 @@ class InvariantChecker:
 
     def __init__(self, cluster: SimCluster) -> None:
         self._cluster = cluster
+        self._broken: Broken | None = None
+        self._stragglers = Stragglers(cluster)
+        self._suspended = False
+        self._mismatches: dict[SimNode, int] = {}  # that were found while suspended
+        self.digests = 0  # compared
+        self.states = 0
+        self.moved_at = 0.0  # when a shard's replica set last changed
+        self._forget()
+        cluster.on_node = self._on_node
+
+    def _forget(self) -> None:
         self._ranges = Ranges()
         self._leaders: dict[tuple[int, int], int] = {}  # (shard, term) -> replica id
         self._states: dict[tuple[int, int], tuple[object, str]] = {}  # (shard, index) -> (state, node)
         self._applied: dict[Replica, int] = {}  # at the last check
         self._digests: dict[tuple[int, int, bool], tuple[str, str]] = {}  # (shard, index, history) -> (digest, node)
-        self._buried: dict[tuple[str, int], int] = {}  # (node id, shard) -> highest replica id that was removed
-        self._broken: Broken | None = None
-        self.digests = 0  # compared
-        self.states = 0
-        cluster.on_node = self._on_node
+        self._buried: dict[tuple[str, int, int], int] = {}  # (node id, rollbacks, shard) -> last removed replica id
+
+    def suspend(self) -> None:
+        """For a rollback, after which a shard can have two histories."""
+        self._suspended = True
+
+    def resume(self) -> None:
+        """Take the present for the only history."""
+        self._suspended = False
+        self._forget()
+        for name, replica in self._cluster.replicas():
+            node = self._cluster.machines[name].node
+            assert node is not None
+            self._mismatches[node] = node.metrics.consistency_mismatches
+            if replica.state is not None:
+                self._ranges.see(name, replica.state.descriptor, replica.state.applied_index)
 
     def check(self) -> None:
         """Raises Broken."""
@@ -78,7 +103,8 @@ class InvariantChecker:
     async def _after_each_iteration(self, name: str, node: SimNode) -> None:
         def look() -> bool:
             try:
-                self._look(name, node)
+                if not self._suspended:
+                    self._look(name, node)
             except Broken as error:
                 self._note(error)
             return self._broken is None
@@ -91,7 +117,7 @@ class InvariantChecker:
         while self._broken is None and not node.stopping:
             if why := _miscounted_backlog(node):
                 self._note(Broken("bounds", f"{why} on {name}"))
-            for replica in list(node.host.core.replicas.values()):
+            for replica in () if self._suspended else list(node.host.core.replicas.values()):
                 state = replica.state
                 if state is not None and looked.get(replica) != state.applied_index and not replica.failed:
                     looked[replica] = state.applied_index
@@ -99,18 +125,22 @@ class InvariantChecker:
                         self.compare(name, node, replica, history=state.applied_index % HISTORY_EVERY == 0)
                     except Broken as error:
                         self._note(error)
+            try:
+                if self._cluster.serving[:1] == [name]:
+                    self._stragglers.check()
+            except Broken as error:
+                self._note(error)
             await asyncio.sleep(LOOK_SECONDS)
 
     def _look(self, name: str, node: SimNode) -> None:
-        core = node.host.core
-        if node.metrics.consistency_mismatches:
+        core, machine, moves = node.host.core, self._cluster.machines[name], self._ranges.moves
+        if node.metrics.consistency_mismatches > self._mismatches.get(node, 0):
             raise Broken("consistency", f"{name} found different hashes: {node.admin.consistency.findings()}")
         for group, buried in core.tombstones.items():
-            place = node.net.node, group
+            place = node.net.node, machine.rollbacks, group
             if buried > self._buried.get(place, 0) and self._is_durable(name, group, buried):
                 self._buried[place] = buried
         if findings := node.host.environment.disk_health.findings:
-            machine = self._cluster.machines[name]
             machine.reported = machine.reported or findings[0].detail
         ranges_changed = False
         for replica in core.replicas.values():
@@ -123,7 +153,7 @@ class InvariantChecker:
                     )
             if replica not in self._applied:
                 self._applied[replica] = -1
-                buried = self._buried.get((node.net.node, replica.group), 0)
+                buried = self._buried.get((node.net.node, machine.rollbacks, replica.group), 0)
                 if buried >= replica.replica_id:
                     raise Broken("risen", f"replica {replica.replica_id} of shard {replica.group} on {name}")
             if state is None or replica.failed or self._applied[replica] == state.applied_index:
@@ -133,6 +163,8 @@ class InvariantChecker:
             target = None if state.merging is None else state.merging.target
             self._ranges.freeze(replica.group, state.applied_index, target)
             ranges_changed |= self._ranges.see(name, state.descriptor, state.applied_index)
+        if self._ranges.moves != moves:
+            self.moved_at = self._cluster.loop.time()
         if ranges_changed:
             self._ranges.check()
             self._ranges.check_node(name, [one.state.descriptor for one in core.replicas.values() if one.state])
@@ -219,6 +251,18 @@ class _Looker:
     def set_result(self, _: None) -> None:
         if self._look():
             self._host._watchers.append(cast("asyncio.Future[None]", self))
+
+
+def contents(cluster: SimCluster) -> dict[int, dict[str, tuple[int, str]]]:
+    """The applied index and the digest of each serving replica, by shard and node. An unreadable one has no digest."""
+    found: dict[int, dict[str, tuple[int, str]]] = {}
+    for name, replica in cluster.replicas():
+        node, content = cluster.machines[name].node, (0, "")
+        if node is not None and replica.state is not None:
+            with suppress(DamagedRecord):
+                content = replica.state.applied_index, _digest(node, replica, history=True)
+        found.setdefault(replica.group, {})[name] = content
+    return found
 
 
 def _miscounted_backlog(node: SimNode) -> str | None:

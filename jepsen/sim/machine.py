@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import asyncio
 
+from jepsen.sim.images import Image
 from jepsen.sim.latency_model import Chance, Pair
 from jepsen.sim.loop import Process
 from jepsen.sim.node import SimClock, SimNode
@@ -37,10 +38,14 @@ class Machine:
         self.silence: list[Pair] = []  # link cuts that simulate a pause
         self.full = False  # the disk is nearly full
         self.may_end = False  # an exit is expected, because of a fatal fault
+        self.may_be_refused = False  # an exit with StartRefused is expected
         self.stopped = False  # the process has stopped and is about to exit
         self.damaged = False  # a fault has corrupted its files
         self.reported = ""  # the first damage that one of its nodes has found
         self.retired = False  # permanently removed
+        self.is_copy = False  # it runs a copy of another machine's directory, and is no part of the cluster
+        self.set_aside = 0  # directories that its nodes have set aside
+        self.rollbacks = 0
         self._chance = chance
 
     def _new_disk(self, chance: Chance) -> MemoryDisk:
@@ -51,6 +56,30 @@ class Machine:
         assert self.process is None
         self.disk = self._new_disk(self._chance)
         self.membership = None
+
+    def image(self) -> Image:
+        return Image.of(self.disk, self.membership)
+
+    def restore(self, image: Image) -> None:
+        """Replace the disk with a copy."""
+        self.wipe()
+        image.fill(self.disk)
+        self.membership = image.membership
+        self.rollbacks += 1
+
+    @property
+    def node_id(self) -> str:
+        """The id in its directory, or an empty string."""
+        return "" if self.membership is None else self.membership.node
+
+    @property
+    def exit(self) -> BaseException | None:
+        """Why its process would have exited by now."""
+        assert self.node is not None and self.starting is not None
+        for end in (self.starting, self.node.fatal):
+            if end.done() and not end.cancelled() and (error := end.exception() or end.result()):
+                return error
+        return None
 
     def space(self) -> tuple[int, int]:
         """(free, total) bytes."""

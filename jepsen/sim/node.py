@@ -79,6 +79,7 @@ class Ground(Protocol):
     disk: MemoryDisk
     membership: Membership | None
     full: bool
+    set_aside: int
 
     @property
     def clock(self) -> SimClock: ...
@@ -199,7 +200,7 @@ class SimNode(Node):
 
 
 class SimMemberStore:
-    """Implements node.components.MemberStore. A lost disk is wiped, so no copy is kept."""
+    """Implements node.components.MemberStore. A directory that is set aside is only counted."""
 
     def __init__(self, machine: Ground) -> None:
         self._machine = machine
@@ -221,6 +222,7 @@ class SimMemberStore:
 
     def set_aside(self, why: str) -> object:
         self._machine.disk.wipe()
+        self._machine.set_aside += 1
         return "nothing"
 
     def finish_set_aside(self) -> None: ...

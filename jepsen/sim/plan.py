@@ -32,6 +32,7 @@ LAST = -1
 """The client number of the final reads."""
 PERMANENT = -1
 """The slot of the progress phase's faults, whose `at` and `share` are those of `permanent.Permanent`."""
+COPIES_PAUSE_SECONDS = (0.5, 4.0)
 PERMANENT_RATE_MAX = 20.0
 """Operations per second in the progress phase, which lasts several times as long as the fault phase."""
 
@@ -200,6 +201,8 @@ def draw(
     if options.reshards:
         resharding = dataclasses.replace(options, nemeses=swarm.RESHARDING, pause_seconds=(0.0, 0.8))
         strikes += _slot(resharding, options.faults_at_once, seconds_of)
+    copies = dataclasses.replace(options, nemeses=options.copies, pause_seconds=COPIES_PAUSE_SECONDS)
+    strikes += _slot(copies, options.faults_at_once + 1, seconds_of)
     lasting = permanent.draw(random.Random(f"{options.seed} permanent"), options.permanent)
     strikes += [Injection(0, PERMANENT, *one) for one in lasting]
     steps: list[Step] = []

@@ -29,7 +29,7 @@ from jepsen.checker.formats import jsonl
 from jepsen.checker.history import History, pair
 from jepsen.faults.permanent import Permanent
 from jepsen.sim.buffers import small_buffers
-from jepsen.sim.cluster import SimCluster, SimulationError, until
+from jepsen.sim.cluster import POLL_SECONDS, SimCluster, SimulationError, until
 from jepsen.sim.convergence import WHOLE_SECONDS_MAX, missing
 from jepsen.sim.end import at_the_end
 from jepsen.sim.faults import FAULTS, Attack, Fault
@@ -73,6 +73,7 @@ class Result:
     histories: dict[str, bytes] = field(default_factory=dict)
     states: int = 0  # state comparisons between replicas at the same index
     digests: int = 0  # comparisons that included all records and stored results
+    unrecovered: bool = False  # a rollback has left damage that it may leave, and the verdict says so
 
     @property
     def seed(self) -> int:
@@ -131,6 +132,7 @@ class Simulation:
         self._began = 0.0  # loop time at the start of the fault phase, and later of the progress phase
         self._faults: dict[str, int] = {}
         self._invariants: InvariantChecker | None = None
+        self._unrecovered = False
 
     def _recorder(self, name: str, workload: Workload) -> Recorder:
         header: dict[str, object] = {"workload": name, "seed": self._swarm.seed, "nodes": self._swarm.nodes}
@@ -174,6 +176,7 @@ class Simulation:
             histories=histories,
             states=0 if self._invariants is None else self._invariants.states,
             digests=0 if self._invariants is None else self._invariants.digests,
+            unrecovered=self._unrecovered,
         )
 
     # -- the phases ------------------------------------------------------------------------------------------------
@@ -186,20 +189,25 @@ class Simulation:
         await cluster.begin()
         if self._settings:
             await cluster.configure_keyspace(self._settings)
+        attack = Attack(cluster)
         async with contextlib.AsyncExitStack() as exits:
-            await self._run_workloads(cluster, invariants, exits)
+            await self._run_workloads(attack, invariants, exits)
         await until(partial(leftover, cluster), seconds=PROGRESS_SECONDS_MAX)
         await self._write_to_each_shard(cluster)
         invariants.check()
+        if attack.aftermath is not None:
+            _check_reports(cluster)
+            if not await attack.aftermath(invariants):
+                self._unrecovered = True
+                return
         await at_the_end(cluster, invariants)
         cluster.check()
-        for machine in cluster.machines.values():
-            if machine.reported and not machine.damaged:
-                raise SimulationError(f"{machine.name} has an intact disk, but reported damage: {machine.reported}")
+        _check_reports(cluster)
 
     async def _run_workloads(
-        self, cluster: SimCluster, invariants: InvariantChecker, exits: contextlib.AsyncExitStack
+        self, attack: Attack, invariants: InvariantChecker, exits: contextlib.AsyncExitStack
     ) -> None:
+        cluster = attack.cluster
         for name, workload in self._workloads.items():
             workload.connect = partial(cluster.client, self._plan.rng(f"connect {name}"), timeout=CALL_SECONDS_MAX)
             workload.clock, workload.exits = self._loop.time, exits
@@ -209,7 +217,7 @@ class Simulation:
         await split_into(cluster, self._swarm.shards, self._plan.rng("shards"))
         patience = 0.0 if self._swarm.eager_resolver else resolver.ABANDONED_SECONDS
         with mock.patch.object(resolver, "ABANDONED_SECONDS", patience):
-            await self._attack(cluster, invariants)
+            await self._attack(attack, invariants)
         assert cluster.network.whole, "a partition was not healed"
         assert cluster.network.raft.fair, "a slow or lossy link was not healed"
         cluster.start(*cluster.names)
@@ -220,8 +228,8 @@ class Simulation:
             lend(workload, cluster, self._plan.rng(f"dial {name} {LAST}"))
             await self._final(cluster, workload, self._recorders[name])
 
-    async def _attack(self, cluster: SimCluster, invariants: InvariantChecker) -> None:
-        attack = Attack(cluster)
+    async def _attack(self, attack: Attack, invariants: InvariantChecker) -> None:
+        cluster = attack.cluster
         slots: dict[int, list[Injection]] = {}
         for injection in self._plan.strikes:
             if injection.slot != PERMANENT:
@@ -292,11 +300,15 @@ class Simulation:
         """Inject and heal faults sequentially."""
         for injection in injections:
             await self._until(injection.at)
+            while attack.is_calm:  # noqa: ASYNC110
+                await asyncio.sleep(POLL_SECONDS)
             if self._stop.is_set():
                 return
             # The label seeds the generator: saved plans replay only while it stays the same.
             fault = FAULTS[injection.fault](attack, self._plan.rng(f"strike {injection.number}"))
+            attack.active += 1
             await self._inject(fault, injection)
+            attack.active -= 1
 
     async def _inject(self, fault: Fault, injection: Injection) -> None:
         await fault.await_commit()
@@ -411,6 +423,12 @@ class Simulation:
             elif not judgement.valid:
                 self._problems += [(name if workload is self._progress else "history", line) for line in lines]
         return unknown
+
+
+def _check_reports(cluster: SimCluster) -> None:
+    for machine in cluster.machines.values():
+        if machine.reported and not machine.damaged:
+            raise SimulationError(f"{machine.name} has an intact disk, but reported damage: {machine.reported}")
 
 
 def _shard_starts(cluster: SimCluster, keyspace: str) -> list[bytes]:

@@ -12,6 +12,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
 from typing import Any
 
+from jepsen.faults.catalogue import COPIES
 from jepsen.workloads import WORKLOADS
 
 RESHARDING = ("split", "merge")
@@ -46,19 +47,27 @@ class Swarm:
     eager_resolver: bool = False  # during the fault phase, nodes abort commits whose coordinator is still active
     reshards: bool = False  # RESHARDING faults run throughout, in a slot of their own
     permanent: tuple[str, ...] = ()  # the faults to draw from for the progress phase; without any, there is none
+    copies: tuple[str, ...] = ()  # faults of that group, which run in a slot of their own
 
     def text(self) -> str:
         """A one-line summary."""
         latency_ms = self.latency_seconds[1] * 1_000
         return (
             f"{self.nodes} nodes, {self.shards} shards, {'+'.join(self.workloads)} under "
-            f"{', '.join(self.nemeses) or 'nothing'}, election {self.election_ms} ms, latency to {latency_ms:g} ms, "
-            f"loss {self.loss:g}, reads by {self.read_mode}"
+            f"{', '.join(self.nemeses + self.copies) or 'nothing'}, election {self.election_ms} ms, "
+            f"latency to {latency_ms:g} ms, loss {self.loss:g}, reads by {self.read_mode}"
         )
 
 
 def draw(seed: int, workloads: Sequence[str], nemeses: Sequence[str]) -> Swarm:
-    """Draw one workload and a subset of the nemeses."""
+    """Draw one workload, a subset of the nemeses, and one of those in COPIES, which change no other choice."""
+    drawn = _draw(seed, workloads, [name for name in nemeses if name not in COPIES])
+    copies = [name for name in nemeses if name in COPIES]
+    chosen = (random.Random(f"copies {seed}").choice(copies),) if copies else ()
+    return replace(drawn, of_nemeses=tuple(nemeses), copies=chosen)
+
+
+def _draw(seed: int, workloads: Sequence[str], nemeses: Sequence[str]) -> Swarm:
     rng = random.Random(f"swarm {seed}")
     count = rng.randint(1, len(nemeses)) if nemeses else 0
     chosen = set(rng.sample(list(nemeses), count))
@@ -86,7 +95,6 @@ def draw(seed: int, workloads: Sequence[str], nemeses: Sequence[str]) -> Swarm:
         read_mode=rng.choice(("index", "index", "lease")),
         shards=rng.choice((1, 1, 2, 3, 5)),
         of_workloads=tuple(workloads),
-        of_nemeses=tuple(nemeses),
         small_buffers=rng.random() < 0.5,
         eager_resolver=rng.random() < 0.25,
     )

@@ -6,7 +6,7 @@ To add a fault, subclass Fault and list it in its module's FAULTS and in jepsen/
 from __future__ import annotations
 
 from jepsen.faults import catalogue
-from jepsen.sim.faults import administration, disks, elections, membership, network, processes
+from jepsen.sim.faults import administration, copies, disks, elections, membership, network, processes, rollbacks
 from jepsen.sim.faults.base import Attack, Fault
 
 FAULTS: dict[str, type[Fault]] = catalogue.register(
@@ -18,6 +18,8 @@ FAULTS: dict[str, type[Fault]] = catalogue.register(
         *administration.FAULTS,
         *membership.FAULTS,
         *elections.FAULTS,
+        *copies.FAULTS,
+        *rollbacks.FAULTS,
     ),
 )
 GROUPS = catalogue.groups("sim", FAULTS)

@@ -10,10 +10,12 @@ from __future__ import annotations
 
 import asyncio
 import random
-from collections.abc import Awaitable, Callable, Iterable
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterable
+from contextlib import asynccontextmanager
 
 from jepsen.sim.cluster import SimCluster, until
 from jepsen.sim.convergence import WHOLE_SECONDS_MAX, Floors, missing
+from jepsen.sim.invariants import InvariantChecker
 from jepsen.sim.node import SimNode
 from jepsen.workloads import WORKLOADS
 from kvstore.base.ids import META_SHARD
@@ -34,6 +36,10 @@ class Attack:
         self.busy: dict[str, None] = {}  # nodes affected by a fault
         self.losing: dict[str, None] = {}  # nodes that have lost data or are about to
         self.damaged: str | None = None  # node with corrupted files, which may be detected at any later time
+        self.active = 0  # faults between their injection and the end of their healing
+        self.is_calm = False  # no further fault may begin
+        self.aftermath: Callable[[InvariantChecker], Awaitable[bool]] | None = None
+        """The rest of a fault, to run after the final reads. It returns whether the cluster has recovered."""
 
     def damage(self, name: str) -> None:
         """Note that the node's files are being corrupted."""
@@ -44,8 +50,22 @@ class Attack:
         """Whether this node, or one that has yet to join, may lose its data."""
         return not self.losing and self.damaged in (None, name)
 
+    @asynccontextmanager
+    async def calm(self) -> AsyncIterator[None]:
+        """Let the caller's fault be the only one during the block."""
+        self.is_calm = True
+        try:
+            await until(lambda: "other faults did not end" if self.active > 1 else None, seconds=WHOLE_SECONDS_MAX)
+            yield
+        finally:
+            self.is_calm = False
+
     async def regain(self, name: str) -> None:
         """Wait for full replication, then allow the next data loss."""
+        await self.recovered(name)
+        self.losing.pop(name, None)
+
+    async def recovered(self, name: str) -> None:
         floors: Floors = {}
 
         def lacking() -> str | None:
@@ -55,7 +75,6 @@ class Attack:
             return None if why is None else f"the replicas lost on {name} were not rebuilt: {why}"
 
         await until(lacking, seconds=WHOLE_SECONDS_MAX)
-        self.losing.pop(name, None)
 
 
 class Fault:

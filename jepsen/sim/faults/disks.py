@@ -1,7 +1,7 @@
 """Disk faults: slow, stalled, full, failing, corrupt and wiped disks.
 
-Unsynced writes are lost by the kill faults in processes.py. Restoring an old disk image is not injected: Raft does not
-tolerate a node that silently forgets a vote or an acknowledged entry.
+Unsynced writes are lost by the kill faults in processes.py. Old disk images are restored in copies.py and
+rollbacks.py.
 """
 
 from __future__ import annotations

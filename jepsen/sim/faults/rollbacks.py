@@ -1,0 +1,240 @@
+"""Nodes are restored from disk snapshots of different moments, which can lose writes and fork a shard's history.
+
+The snapshots are taken in the fault phase, but restored only after the final reads, so the workloads' histories are
+judged as usual. Markers, which are written once and never deleted, show which history a node holds.
+
+Invariant: a node that has applied a marker still has it at the end, or the cluster has, or the node has set its files
+    aside. Every marker that was acknowledged before the first snapshot is in every history.
+Invariant: the cluster must serve again and converge, unless its members or replica sets have changed since the first
+    snapshot or a disk is damaged, because a shard may then have no majority left. Convergence is also excused if
+    several nodes have diverged, since each may need the others. The verdict must then name what is wrong.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import itertools
+import random
+
+from jepsen.sim.cluster import POLL_SECONDS, SimCluster, SimulationError
+from jepsen.sim.convergence import Floors, missing, too_much
+from jepsen.sim.faults.administration import Merge, Split, Transfer
+from jepsen.sim.faults.base import Attack, Fault
+from jepsen.sim.images import Image
+from jepsen.sim.invariants import SCAN_BYTES, SCAN_KEYS, InvariantChecker, contents
+from jepsen.sim.ranges import Broken
+from jepsen.sim.verdicts import alarm, check_named
+from kvstore.base.errors import DamagedRecord, KVError
+from kvstore.base.ids import DEFAULT_KEYSPACE
+from kvstore.base.shards import keyspace_prefix, user_bounds
+from kvstore.replica.condition import Condition
+
+PREFIXES = (b"!marker/", b"~marker/")  # before and after the workloads' keys, so usually in two shards
+MARKER_SECONDS = 0.1
+WRITE_SECONDS_MAX = 1.0
+GAPS_SECONDS = (0.0, 0.3, 1.0, 3.0)  # between two snapshots
+DELAYS_SECONDS = (0.0, 0.5, 3.0, 8.0)  # between two starts
+CHANGES = (Transfer, Transfer, Split, Merge)
+CHANGES_MAX = 3
+LOOK_SECONDS = 0.25
+LOOKS_PER_RESTART = 100
+CONVERGE_SECONDS_MAX = 60.0
+SERVE_SECONDS_MAX = 20.0
+
+
+class Rollback(Fault):
+    seconds = (0.0, 0.0)
+
+    def __init__(self, attack: Attack, rng: random.Random) -> None:
+        super().__init__(attack, rng)
+        self._images: dict[str, Image] = {}  # oldest first
+        self._began = 0.0
+        self._members: dict[str, str] = {}  # at that time
+        self._markers = 0
+        self._acknowledged: set[bytes] = set()
+        self._safe: set[bytes] = set()  # acknowledged before the first snapshot
+        self._started: list[str] = []
+        self._held: dict[tuple[str, int], set[bytes]] = {}  # by node, and the directories that it had set aside
+
+    def count(self, nodes: int) -> int:
+        """How many are restored."""
+        raise NotImplementedError
+
+    async def inject(self) -> object:
+        if self.attack.aftermath is not None:
+            return None
+        self.attack.aftermath = self._restore
+        cluster = self.cluster
+        self.repeat(self._mark)
+        await asyncio.sleep(3 * MARKER_SECONDS)
+        self._began, self._members, self._safe = cluster.loop.time(), self._node_ids(), set(self._acknowledged)
+        for name in self.rng.sample(cluster.names, self.count(len(cluster.names))):
+            if self._images:
+                await self._make_history(self.rng.choice(GAPS_SECONDS))
+            self._images[name] = cluster.machines[name].image()
+        await asyncio.sleep(self.rng.choice(GAPS_SECONDS))
+        self.stop_repeating()
+        return list(self._images)
+
+    def _node_ids(self) -> dict[str, str]:
+        return {name: "" if one.retired else one.node_id for name, one in self.cluster.machines.items()}
+
+    async def _make_history(self, seconds: float) -> None:
+        """Elections raise the term, so that the newest snapshot has the highest, or one that the others use again."""
+        for _ in range(self.rng.randint(0, CHANGES_MAX) if seconds else 0):
+            await self.rng.choice(CHANGES)(self.attack, self.rng).inject()
+        await asyncio.sleep(seconds)
+
+    async def _mark(self) -> None:
+        self._markers += 1
+        key = PREFIXES[self._markers % 2] + b"%d" % self._markers
+        with contextlib.suppress(KVError):
+            await self._put(key, WRITE_SECONDS_MAX)
+            self._acknowledged.add(key)
+        await asyncio.sleep(MARKER_SECONDS)
+
+    async def _put(self, key: bytes, seconds: float) -> None:
+        """A new client each time: a rollback takes sessions and shards back too."""
+        rng = random.Random(f"{self.cluster.swarm.seed} {key!r} {self.cluster.loop.time()}")
+        async with self.cluster.client(rng, timeout=seconds) as client:
+            await client.put(key, b"1")
+
+    # -- after the final reads
+
+    async def _restore(self, invariants: InvariantChecker) -> bool:
+        cluster = self.cluster
+        damaged = any(machine.damaged for machine in cluster.machines.values())
+        must_recover = self._members == self._node_ids() and invariants.moved_at < self._began and not damaged
+        invariants.suspend()
+        down = self._put_back()
+        looking = asyncio.create_task(self._supervise())
+        try:
+            await self._start_in_turn(down)
+            why = await self._unconverged()
+            invariants.check()
+            if why is not None:
+                self._check_verdict()
+            if must_recover and why is not None and not self._wait_for_each_other():
+                raise SimulationError(f"the cluster did not converge after the rollback: {why}; {alarm(cluster)}")
+            if must_recover or why is None:
+                await self._demand_service()
+        finally:
+            looking.cancel()
+        if why is not None:
+            return False
+        self._check_markers(self._safe if must_recover else set())
+        invariants.resume()
+        return True
+
+    def _put_back(self) -> list[str]:
+        """Return the nodes that are down, in the order of their starts."""
+        cluster = self.cluster
+        restored = [name for name in self._images if name in cluster.names]
+        down = restored + [name for name in cluster.names if name not in restored and self.rng.random() < 0.7]
+        cluster.kill(*down)
+        for name in restored:
+            cluster.machines[name].restore(self._images[name])
+        for machine in cluster.machines.values():
+            machine.damaged = machine.may_be_refused = True
+        if self.rng.random() < 0.7:  # by default, the next check is hours away
+            cluster.consistency_check_seconds = 0
+        return down if self.rng.random() < 0.6 else self.rng.sample(down, len(down))
+
+    async def _start_in_turn(self, names: list[str]) -> None:
+        self.repeat(self._mark)
+        for name in names:
+            self._started.append(name)
+            self.cluster.start(name)
+            has_majority = len(self.cluster.running) > len(self.cluster.names) // 2
+            seconds = self.rng.choice(DELAYS_SECONDS)
+            await asyncio.sleep(seconds / 2)
+            await (self._make_history if has_majority else asyncio.sleep)(seconds / 2)
+        self.stop_repeating()
+
+    async def _supervise(self) -> None:
+        """Note the markers that each node has applied, and restart the nodes that the cluster has refused."""
+        for look in itertools.count():
+            for name in self.cluster.serving:
+                life = name, self.cluster.machines[name].set_aside
+                self._held.setdefault(life, set()).update(self._markers_on(name))
+            if look % LOOKS_PER_RESTART == 0:
+                self.cluster.start(*self._started)
+            await asyncio.sleep(POLL_SECONDS)
+
+    def _markers_on(self, name: str) -> set[bytes]:
+        node = self.cluster.machines[name].node
+        assert node is not None
+        found: set[bytes] = set()
+        for start in (keyspace_prefix(DEFAULT_KEYSPACE) + prefix for prefix in PREFIXES):
+            with contextlib.suppress(DamagedRecord):
+                store = node.host.environment.state_store
+                pairs, _ = store.scan(start, start + b"~", limit=SCAN_KEYS, bytes_max=SCAN_BYTES)
+                found.update(key.removeprefix(keyspace_prefix(DEFAULT_KEYSPACE)) for key, _ in pairs)
+        return found
+
+    async def _unconverged(self) -> str | None:
+        """Why the replicas have not become equal in time, or None."""
+        cluster, floors = self.cluster, Floors()
+        deadline = cluster.loop.time() + CONVERGE_SECONDS_MAX
+        while (why := missing(cluster, floors) or too_much(cluster) or _unequal(cluster)) is not None:
+            cluster.check()
+            if cluster.loop.time() >= deadline:
+                break
+            await asyncio.sleep(LOOK_SECONDS)
+        return why
+
+    def _wait_for_each_other(self) -> bool:
+        return len({name for name, one in self.cluster.replicas() if one.condition is Condition.DIVERGED}) > 1
+
+    def _check_verdict(self) -> None:
+        """`Stragglers` covers the voters that lag."""
+        cluster = self.cluster
+        for shard, replicas in contents(cluster).items():
+            leader = cluster.leader(shard)
+            for name, (index, digest) in replicas.items():
+                if leader is None and digest:
+                    check_named(cluster, (name, shard), "has no leader")
+                elif leader is not None and index >= replicas[leader][0] and digest != replicas[leader][1]:
+                    check_named(cluster, (name, shard), "holds other records than its leader")
+
+    async def _demand_service(self) -> None:
+        descriptors = [one.leads for _, one in self.cluster.replicas()]
+        starts = {user_bounds(one)[0] for one in descriptors if one is not None and one.keyspace == DEFAULT_KEYSPACE}
+        for key in sorted({b"", *PREFIXES, *starts}):
+            try:
+                await self._put(key or b"\0", SERVE_SECONDS_MAX)
+            except KVError as error:
+                raise SimulationError(f"a write to {key!r} fails after the rollback: {error}") from None
+
+    def _check_markers(self, safe: set[bytes]) -> None:
+        kept = {key for name in self.cluster.serving for key in self._markers_on(name)}
+        if lost := safe - kept:
+            raise Broken("rollback", f"{min(lost)!r} was written before the first snapshot, and is lost")
+        for (name, set_aside), held in self._held.items():
+            if (lost := held - kept) and self.cluster.machines[name].set_aside == set_aside:
+                raise Broken("rollback", f"{name} has dropped {min(lost)!r} without setting its files aside")
+
+
+def _unequal(cluster: SimCluster) -> str | None:
+    shards = (shard for shard, replicas in contents(cluster).items() if len(set(replicas.values())) > 1)
+    return next((f"the replicas of shard {shard} differ" for shard in shards), None)
+
+
+class RollbackMajority(Rollback):
+    """The other nodes keep their directories, which are the newest."""
+
+    name = "rollback-majority"
+
+    def count(self, nodes: int) -> int:
+        return self.rng.randrange(nodes // 2 + 1, nodes)
+
+
+class RollbackAll(Rollback):
+    name = "rollback-all"
+
+    def count(self, nodes: int) -> int:
+        return nodes
+
+
+FAULTS: tuple[type[Fault], ...] = (RollbackMajority, RollbackAll)
