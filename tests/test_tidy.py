@@ -57,6 +57,23 @@ def _check_tidy(path: Path) -> None:
         assert found is None, f"line {text[: found.start()].count(chr(10)) + 1}: {found.group()} ({why})"
 
 
+def test_no_error_in_looking_is_taken_for_absence() -> None:
+    """These calls answer "no" on errors, and on other ones in each Python. Use kvstore/system/presence.py."""
+    swallowing = re.compile(
+        r"\.(exists|is_dir|is_file|is_symlink|is_mount)\((\)|follow)|\.r?glob\(|\bos\.(walk|access)\("
+        r"|\bpath\.(l?exists|isdir|isfile|islink|ismount)\b|from os\.path import"
+    )
+    judges = [ROOT / "kvstore" / name for name in ("storage", "host", "meta", "node", "recovery", "cli/server")]
+    no_data = {"dev_processes.py", "worker_modules.py"}  # temporary folders, and a worker's code
+    found = [
+        f"{path.relative_to(ROOT)}: {call.group()}"
+        for path in SOURCES
+        if path.name not in no_data and any(map(path.is_relative_to, judges))
+        for call in swallowing.finditer(path.read_text())
+    ]
+    assert found == []
+
+
 def _imports_of(text: str) -> Iterator[str]:
     for package, names in re.findall(r"from ([\w.]+) import (\([^)]*|[^\n]*)", text):
         yield package

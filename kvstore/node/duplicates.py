@@ -183,7 +183,7 @@ class DuplicateGuard:
 
     def _current(self) -> Membership:
         """With the peers that the running node has stored since."""
-        with contextlib.suppress(DamagedRecord):
+        with contextlib.suppress(OSError, DamagedRecord):
             if (saved := self._store.load()) is not None:
                 return msgspec.structs.replace(self._own, peers=saved.peers)
         return self._own

@@ -45,6 +45,8 @@ class StoredIdentity:
         except DamagedRecord as error:
             self._saved = saved = None
             self._damage = str(error)
+        except OSError as error:
+            raise StartRefused(f"can't read {config.data / MEMBER}: {error}") from error
         identity = stores.log.node_identity()
         if identity is None or not identity.cluster:
             if (saved is not None and saved.replaces is None) or (identity is None and stores.state.shards()):

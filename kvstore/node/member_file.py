@@ -24,8 +24,8 @@ from kvstore.base.errors import DamagedRecord, StartRefused
 from kvstore.meta.replacement import Membership
 from kvstore.storage import lost_copies
 from kvstore.storage.directory import MEMBER, lock_directory
-from kvstore.storage.small_files import replace_file
-from kvstore.system.bounded_reads import read_bounded
+from kvstore.storage.small_files import read_file, replace_file
+from kvstore.system.presence import is_absent
 
 COPY = "COPY"
 _COPY_TEXT = b"This directory was refused as a copy of a node. It does not start while this file exists.\n"
@@ -40,11 +40,12 @@ class MemberFile:
         self._is_locked = False
 
     def load(self) -> Membership | None:
-        path, is_copy = self._directory / MEMBER, os.path.lexists(self._directory / COPY)
-        if not is_copy and not os.path.lexists(path):
+        path, is_copy = self._directory / MEMBER, not is_absent(self._directory / COPY)
+        data = read_file(path)
+        if data is None and not is_copy:
             return None
-        with contextlib.suppress(OSError, msgspec.DecodeError):
-            checksum, _, body = read_bounded(path).partition(b"\n")
+        with contextlib.suppress(msgspec.DecodeError):
+            checksum, _, body = (data or b"").partition(b"\n")
             if checksum == _checksum(body):
                 return msgspec.structs.replace(msgspec.json.decode(body, type=Membership), is_copy=is_copy)
         if is_copy:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import errno
 import json
 import os
 from dataclasses import replace
@@ -14,6 +15,7 @@ from kvstore.cli.server import host_directory
 from kvstore.cli.server.host_plan import plan_host
 from kvstore.cli.server.settings import resolve
 from kvstore.storage.directory import DataDirectory
+from tests.storage.blindness import blind_to
 
 FOUNDERS = "a=127.0.0.1:100,b=127.0.0.2:100,c=127.0.0.3:100"
 
@@ -96,6 +98,21 @@ def test_a_first_node_that_lost_its_directory_does_not_found_a_second_cluster(tm
 def check(root, processes):
     with host_directory.locked(root, name="a", processes=processes):
         pass
+
+
+def test_a_directory_that_cannot_be_seen_is_not_taken_for_an_empty_one(tmp_path):
+    make_node(tmp_path / "node-3")
+    with blind_to(tmp_path / "node-3" / "FORMAT", errno.EACCES):
+        assert node(plan(tmp_path), 0).join == ("127.0.0.1:102",)
+        with pytest.raises(StartRefused, match=r"leaves out a\.3"):
+            check(tmp_path, 2)
+
+
+def test_no_file_that_cannot_be_seen_is_left_behind_by_the_move(tmp_path):
+    make_node(tmp_path)
+    with blind_to(tmp_path / "state", errno.EIO), pytest.raises(StartRefused, match="can't move"):
+        host_directory.divide(tmp_path)
+    assert (tmp_path / "FORMAT").exists()
 
 
 def test_fewer_processes_are_refused_until_the_others_were_removed(tmp_path):

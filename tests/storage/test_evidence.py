@@ -8,10 +8,12 @@ import shutil
 import lmdb
 import pytest
 
+from kvstore.base.clock import SystemClock
 from kvstore.base.errors import DamagedRecord, StartedTooEarly, StartRefused
 from kvstore.meta.policy import Policy
 from kvstore.meta.policy_cache import PolicyCache
 from kvstore.node.health_file import load_health
+from kvstore.node.member_file import MemberFile
 from kvstore.recovery.inspection import inspected_node
 from kvstore.recovery.survey import NotUsable
 from kvstore.storage import lost_copies
@@ -22,6 +24,7 @@ from kvstore.storage.log.store import LmdbLogStore
 from kvstore.storage.protocol import NodeIdentity
 from kvstore.storage.suspect_marker import SuspectMarker
 from kvstore.system.presence import is_absent
+from kvstore.testing import LocalCluster
 from tests.storage.blindness import ERRORS, blind_to
 
 MAP_BYTES = 16 << 20
@@ -186,3 +189,17 @@ def test_a_policy_file_that_cannot_be_seen_is_no_finding_and_its_twin_is_used(tm
     with blind_to(tmp_path / name, code):
         cache = PolicyCache(tmp_path / "policy", repairs=True)
     assert (cache.current, cache.damaged) == (Policy(version=7), [])
+
+
+@each_error
+def test_a_member_file_that_cannot_be_seen_is_neither_absent_nor_damaged(tmp_path, code):
+    with blind_to(tmp_path / "MEMBER", code), pytest.raises(OSError, match=os.strerror(code)):
+        MemberFile(tmp_path, SystemClock()).load()
+
+
+async def test_a_node_that_cannot_see_its_member_file_refuses_to_start():
+    async with LocalCluster(nodes=1) as cluster:
+        await cluster.stop("n1")
+        with blind_to(cluster.folder / "n1/MEMBER", errno.ESTALE), pytest.raises(StartRefused, match="can't read"):
+            await cluster.start("n1")
+        assert not (await cluster.start("n1")).host.environment.disk_health.findings

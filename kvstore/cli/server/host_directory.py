@@ -16,6 +16,7 @@ from __future__ import annotations
 import contextlib
 import os
 import re
+import stat
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -25,6 +26,7 @@ from kvstore.recovery.findings import report_paths
 from kvstore.storage.directory import FORMAT, LOCK, LOST_PREFIX, MEMBER, OWN_FILES, holder, lock_directory
 from kvstore.storage.disk_watch import RESERVE
 from kvstore.storage.syscalls import sync_path
+from kvstore.system.presence import is_absent, is_mount_point
 from kvstore.system.private_files import create_private, make_private_directory
 
 REMOVED = "REMOVED"
@@ -38,13 +40,22 @@ def node_directory(root: Path, number: int) -> Path:
 
 
 def has_data(directory: Path) -> bool:
-    """Only MEMBER remains while a node replaces itself. Release 0.4 leaves that file behind when it divides a host."""
-    replacing = os.path.exists(directory / MEMBER) and not os.path.exists(node_directory(directory, 1))
-    return replacing or os.path.exists(directory / FORMAT)
+    """True unless it is seen to have none.
+
+    Only MEMBER remains while a node replaces itself. Release 0.4 leaves that file behind when it divides a host.
+    """
+    try:
+        replacing = not is_absent(directory / MEMBER) and is_absent(node_directory(directory, 1))
+        return replacing or not is_absent(directory / FORMAT)
+    except OSError:
+        return True
 
 
 def is_removed(directory: Path) -> bool:
-    return os.path.exists(directory / REMOVED)
+    try:
+        return not is_absent(directory / REMOVED)
+    except OSError:
+        return False  # the node reports it when it opens the directory
 
 
 def mark_removed(directory: Path) -> None:
@@ -57,7 +68,7 @@ def mark_removed(directory: Path) -> None:
 def is_divided(root: Path) -> bool:
     """Whether `root` holds nodes in subdirectories."""
     try:
-        return (root / MOVING).exists() or (not has_data(root) and bool(_numbers(root)))
+        return not is_absent(root / MOVING) or (not has_data(root) and bool(_numbers(root)))
     except OSError:
         return False  # the node reports it when it opens the directory
 
@@ -87,7 +98,7 @@ def locked(root: Path, *, name: str, processes: int) -> Iterator[None]:
 
 def _check(root: Path, name: str, processes: int) -> None:
     numbers = _numbers(root)
-    if not numbers and not has_data(root) and not (root / MOVING).exists():
+    if not numbers and not has_data(root) and is_absent(root / MOVING):
         foreign = {one for one in os.listdir(root) if LOST_PREFIX not in one} - {LOCK, "lost+found"}
         if foreign:
             raise StartRefused(
@@ -103,19 +114,23 @@ def _check(root: Path, name: str, processes: int) -> None:
             )
 
 
+def _is_link(path: Path) -> bool:
+    return stat.S_ISLNK(path.lstat().st_mode)
+
+
 def divide(root: Path) -> bool:
     """Move a single node's files from the locked `root` to node-1. Returns whether there were any. Raises
     StartRefused."""
     moving, first = root / MOVING, node_directory(root, 1)
     try:
-        if not has_data(root) and not moving.exists():
+        if not has_data(root) and is_absent(moving):
             return False
-        entries = [path for name in _OWN if os.path.lexists(path := root / name)] + report_paths(root)
-        entries += sorted(root.glob(f"{LOST_PREFIX}*"))
-        if os.path.ismount(first) or first.is_symlink() or (first.exists() and any(first.iterdir())):
+        entries = [path for name in _OWN if not is_absent(path := root / name)] + report_paths(root)
+        entries += sorted(path for path in root.iterdir() if path.name.startswith(LOST_PREFIX))
+        if not is_absent(first) and (is_mount_point(first) or _is_link(first) or any(first.iterdir())):
             raise StartRefused(f"the node in {root} cannot move to {first}, which is in use: move that aside")
         for path in entries:
-            if os.path.ismount(path) or (path.is_symlink() and not path.readlink().is_absolute()):
+            if is_mount_point(path) or (_is_link(path) and not path.readlink().is_absolute()):
                 raise StartRefused(f"{path} is a mount point or a relative link: move the node to {first} yourself")
         make_private_directory(moving)
         for path in entries:
