@@ -25,15 +25,19 @@ RUN python3 -m compileall -q -x '/(site-packages|tests?|idlelib|lib2to3)/' \
     "$(python3 -c 'import sysconfig; print(sysconfig.get_path("stdlib"))')"
 RUN groupadd --gid 10001 kvstore \
  && useradd --uid 10001 --gid kvstore --no-create-home --home-dir /var/lib/kvstore --shell /usr/sbin/nologin kvstore \
- && install -d -o kvstore -g kvstore -m 0750 /var/lib/kvstore
+ && install -d -o kvstore -g kvstore -m 0750 /var/lib/kvstore \
+ && install -d -m 1777 /var/lib/kvstore-first-start
 COPY --from=dependencies /opt/kvstore /opt/kvstore
 COPY --from=package /package /opt/kvstore
 COPY deploy/docker/ready.py /opt/kvstore/bin/kvstore-ready
 ENV PATH=/opt/kvstore/bin:$PATH \
     PYTHONDONTWRITEBYTECODE=1 \
-    KVSTORE_DATA=/var/lib/kvstore
+    KVSTORE_DATA=/var/lib/kvstore \
+    KVSTORE_FIRST_START_FILE=/var/lib/kvstore-first-start/started
 USER 10001:10001
 VOLUME /var/lib/kvstore
+# Remembers that the node has had data. As a volume open to all, it also works with --read-only and any --user.
+VOLUME /var/lib/kvstore-first-start
 EXPOSE 7001/tcp 7001/udp
 # On SIGTERM a node transfers its leaderships and finishes requests in flight. Allow 30 s before SIGKILL.
 STOPSIGNAL SIGTERM

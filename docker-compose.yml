@@ -55,21 +55,21 @@ services:
     hostname: n1
     environment: {<<: *founder, KVSTORE_NAME: n1, KVSTORE_LISTEN: "0.0.0.0:7001", KVSTORE_LABELS: zone=a}
     ports: ["${KVSTORE_PUBLISH:-127.0.0.1}:7001:7001"]
-    volumes: ["n1:/var/lib/kvstore"]
+    volumes: ["n1:/var/lib/kvstore", "first-start:/var/lib/kvstore-first-start"]
 
   n2:
     <<: *node
     hostname: n2
     environment: {<<: *founder, KVSTORE_NAME: n2, KVSTORE_LISTEN: "0.0.0.0:7002", KVSTORE_LABELS: zone=b}
     ports: ["${KVSTORE_PUBLISH:-127.0.0.1}:7002:7002"]
-    volumes: ["n2:/var/lib/kvstore"]
+    volumes: ["n2:/var/lib/kvstore", "first-start:/var/lib/kvstore-first-start"]
 
   n3:
     <<: *node
     hostname: n3
     environment: {<<: *founder, KVSTORE_NAME: n3, KVSTORE_LISTEN: "0.0.0.0:7003", KVSTORE_LABELS: zone=c}
     ports: ["${KVSTORE_PUBLISH:-127.0.0.1}:7003:7003"]
-    volumes: ["n3:/var/lib/kvstore"]
+    volumes: ["n3:/var/lib/kvstore", "first-start:/var/lib/kvstore-first-start"]
 
   n4:
     <<: *node
@@ -146,6 +146,7 @@ volumes:
   n3:
   n4:
   n5:
+  first-start:  # keeps the founders from forming an empty cluster after losing their volumes
   archive:
   prometheus:
   grafana:

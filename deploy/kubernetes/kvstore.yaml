@@ -13,6 +13,41 @@ spec:
   selector:
     matchLabels: {app.kubernetes.io/name: "kvstore"}
 ---
+# Source: kvstore/templates/account.yaml
+apiVersion: v1
+kind: ServiceAccount
+metadata:
+  name: "kvstore"
+  labels: {app.kubernetes.io/name: "kvstore"}
+automountServiceAccountToken: false
+---
+# Source: kvstore/templates/first-start.yaml
+# The founders add their names. It has no `data` here, so that an upgrade or an apply keeps them.
+apiVersion: v1
+kind: ConfigMap
+metadata:
+  name: kvstore-first-start
+  labels: {app.kubernetes.io/name: "kvstore"}
+---
+# Source: kvstore/templates/first-start.yaml
+apiVersion: rbac.authorization.k8s.io/v1
+kind: Role
+metadata:
+  name: kvstore-first-start
+  labels: {app.kubernetes.io/name: "kvstore"}
+rules:
+  - {apiGroups: [""], resources: [configmaps], resourceNames: [kvstore-first-start], verbs: [patch]}
+---
+# Source: kvstore/templates/first-start.yaml
+apiVersion: rbac.authorization.k8s.io/v1
+kind: RoleBinding
+metadata:
+  name: kvstore-first-start
+  labels: {app.kubernetes.io/name: "kvstore"}
+roleRef: {apiGroup: rbac.authorization.k8s.io, kind: Role, name: kvstore-first-start}
+subjects:
+  - {kind: ServiceAccount, name: "kvstore"}
+---
 # Source: kvstore/templates/services.yaml
 apiVersion: v1
 kind: Service
@@ -79,7 +114,69 @@ spec:
           nodeTaintsPolicy: Honor  # an empty Node that takes no pods must not hold back the others
           labelSelector:
             matchLabels: {"app.kubernetes.io/name":"kvstore"}
-      serviceAccountName: "default"
+      serviceAccountName: "kvstore"
+      initContainers:
+        - name: first-start
+          image: "kvstore:local"
+          imagePullPolicy: IfNotPresent
+          terminationMessagePolicy: FallbackToLogsOnError
+          securityContext:
+            allowPrivilegeEscalation: false
+            capabilities:
+              drop:
+              - ALL
+            readOnlyRootFilesystem: true
+          command:
+            - python3
+            - -c
+            - |
+              """Lets a founder form a cluster only on the first volume that it ever had.
+              Arguments: POD CONFIG_MAP CREDENTIALS_DIRECTORY CONFIG_MAP_DIRECTORY VOLUME.
+              Invariant: a volume gets the file `first-volume` only while the ConfigMap does not list the pod, and a node without data
+                         starts only once it does.
+              """
+              import http.client
+              import json
+              import os
+              import ssl
+              import sys
+              from pathlib import Path
+              pod, config_map, credentials, started, volume = sys.argv[1:]
+              if not pod.endswith(("-0", "-1", "-2")) or pod in os.listdir(started):  # so later starts need no API server
+                  sys.exit()
+              Path(volume, "first-volume").touch()
+              os.fsync(os.open(volume, os.O_RDONLY))
+              try:
+                  context = ssl.create_default_context(cafile=f"{credentials}/ca.crt")
+                  context.verify_flags &= ~ssl.VERIFY_X509_STRICT  # older clusters' CAs lack extensions that Python 3.13 demands
+                  host, port = os.environ["KUBERNETES_SERVICE_HOST"], int(os.environ["KUBERNETES_SERVICE_PORT"])
+                  server = http.client.HTTPSConnection(host, port, context=context, timeout=30)
+                  token = Path(credentials, "token").read_text().strip()
+                  headers = {"Authorization": f"Bearer {token}", "Content-Type": "application/merge-patch+json"}
+                  path = f"/api/v1/namespaces/{os.environ['NAMESPACE']}/configmaps/{config_map}"
+                  server.request("PATCH", path, json.dumps({"data": {pod: "started"}}), headers)
+                  response = server.getresponse()
+                  if response.status != 200:
+                      raise OSError(f"HTTP {response.status}: {response.read(500).decode(errors='replace')}")
+              except (OSError, http.client.HTTPException) as error:
+                  print(
+                      f"cannot record the first start in the ConfigMap {config_map}: {error}. Let this pod reach the API server, or "
+                      "set the chart's rememberFirstStart to false",
+                      file=sys.stderr,
+                  )
+                  sys.exit("data" not in os.listdir(volume))  # a node that is being upgraded goes on, and its next pod tries again
+          args: ["$(POD)", kvstore-first-start, /run/kubernetes, /run/first-start, /var/lib/kvstore]
+          env:
+            - {name: POD, valueFrom: {fieldRef: {fieldPath: metadata.name}}}
+            - {name: NAMESPACE, valueFrom: {fieldRef: {fieldPath: metadata.namespace}}}
+          resources:
+            requests:
+              cpu: "1"
+              memory: 1Gi
+          volumeMounts:
+            - {name: kubernetes, mountPath: /run/kubernetes, readOnly: true}
+            - {name: first-start, mountPath: /run/first-start, readOnly: true}
+            - {name: data, mountPath: /var/lib/kvstore}
       containers:
         - name: kvstore
           image: "kvstore:local"
@@ -95,6 +192,7 @@ spec:
             - sh
             - -c
             - |
+              [ -e /var/lib/kvstore/first-volume ] || touch "$KVSTORE_FIRST_START_FILE"
               case $KVSTORE_NAME in
                 kvstore-[012]) exec kvstore serve --initial-cluster "$FOUNDERS" ;;
                 *) exec kvstore serve --join "$SEEDS" ;;
@@ -111,6 +209,7 @@ spec:
             - {name: KVSTORE_ETCD_LISTEN, value: "0.0.0.0:2379"}
             - {name: KVSTORE_LABELS, value: "host=$(HOST)"}
             - {name: KVSTORE_DATA, value: /var/lib/kvstore/data}
+            - {name: KVSTORE_FIRST_START_FILE, value: /var/lib/kvstore/started}
             - {name: KVSTORE_CLUSTER_SECRET_FILE, value: /etc/kvstore/cluster}
             - {name: KVSTORE_ROOT_TOKEN_FILE, value: /etc/kvstore/root-token}
             - {name: KVSTORE_TLS_CA, value: /etc/kvstore/ca.crt}
@@ -203,6 +302,13 @@ spec:
       volumes:
         - name: credentials
           secret: {secretName: "kvstore", defaultMode: 288}  # 0440
+        - name: kubernetes
+          projected:
+            sources:
+              - serviceAccountToken: {path: token, expirationSeconds: 600}
+              - configMap: {name: kube-root-ca.crt, items: [{key: ca.crt, path: ca.crt}]}
+        - name: first-start
+          configMap: {name: kvstore-first-start, optional: true}
   volumeClaimTemplates:
     - metadata:
         name: data

@@ -91,6 +91,7 @@ class NodeConfig:
     etcd_advertise: tuple[str, ...] = ()  # likewise; replaces the keyspace's listen addresses in MemberList
     initial_cluster: Mapping[str, str] = field(default_factory=dict)  # name -> address, this node included
     join: tuple[str, ...] = ()
+    first_start_file: Path | None = None  # while it exists, an empty directory forms no cluster; see meta/first_start
     labels: Mapping[str, str] = field(default_factory=dict)
     cluster_secrets: tuple[bytes, ...] = field(default=(), repr=False)  # the first signs; all are accepted
     secret_mode: Phase = Phase.REQUIRE
@@ -138,6 +139,8 @@ class NodeConfig:
             raise StartRefused(
                 f"--initial-cluster must contain {self.name}={self.advertise_address}, this node's own name and address"
             )
+        if self.first_start_file and Path(self.first_start_file).absolute().is_relative_to(Path(self.data).absolute()):
+            raise StartRefused("--first-start-file must be outside --data, or it would be lost with the data")
         if len(set(self.initial_cluster.values())) != len(self.initial_cluster):
             raise StartRefused("--initial-cluster lists the same address twice")
         if not 0 < self.tick_ms <= self.heartbeat_ms <= self.election_ms // 4:

@@ -8,6 +8,7 @@ Invariant: `identity.cluster` is written after the initial state and log of ever
            then. After a crash in between, bootstrap starts over with the same list.
 Invariant: all founders store the same list, because only the lowest name creates one, and only once.
 Invariant: the list alone determines which founders get a replica.
+Invariant: no list is created while a founder has had data before (`first_start`).
 """
 
 from __future__ import annotations
@@ -26,6 +27,7 @@ from kvstore.base.errors import DuplicateName, KVError, StartedTooEarly, StartRe
 from kvstore.base.ids import DEFAULT_KEYSPACE, DEFAULT_SHARD, META_SHARD, SYSTEM_KEYSPACE, random_id
 from kvstore.base.shards import Replica, ShardDescriptor, keyspace_range
 from kvstore.base.versions import order
+from kvstore.meta.first_start import founding_obstacle
 from kvstore.meta.settings import DEFAULTS, meta_voters
 from kvstore.storage.protocol import NodeIdentity
 from raft import ConfState
@@ -46,6 +48,7 @@ class FoundingState(msgspec.Struct, frozen=True):
     cluster: str  # empty until bootstrapped
     founders: Founders
     version: str = ""  # the node's before the cluster exists, then the cluster's; 0.2 sends none
+    obstacle: str = ""  # why the node takes no part in a new cluster; sent from 0.6
 
 
 class PeerApi(Protocol):
@@ -95,6 +98,8 @@ class Founding:
         Raises StartRefused after start_timeout_ms, or if the cluster rejects this node.
         """
         config = self._config
+        if len(config.initial_cluster) <= 1 and not config.join and (obstacle := founding_obstacle(config)):
+            raise StartRefused(obstacle)
         if not config.initial_cluster and not config.join:
             return self._founded(
                 ((config.name, self._identity.node, config.advertise_address),), random_id(self._rng), __version__
@@ -153,6 +158,9 @@ class Founding:
         if unreachable:
             names = [f"{name} ({why})" if why else name for name, why in sorted(unreachable.items())]
             raise Unavailable(f"waiting for {', '.join(names)}")
+        for obstacle in (founding_obstacle(config), *(state.obstacle for state in states.values())):
+            if obstacle:  # keep answering the others, and go on once the operator has removed it
+                raise Unavailable(obstacle)
         if config.name != min(config.initial_cluster):
             return None  # the lowest name makes the list; read it in the next round
         nodes = {name: state.node for name, state in states.items()} | {config.name: self._identity.node}

@@ -20,6 +20,7 @@ from kvstore.base.errors import DamagedRecord, StartRefused
 from kvstore.base.ids import random_id
 from kvstore.host.driver import HostDriver
 from kvstore.meta.bootstrap import Founding, founding_shards
+from kvstore.meta.first_start import founding_obstacle, remember_first_start
 from kvstore.meta.replacement import Membership, request_replacement
 from kvstore.node.components import MemberStore, NodeStores
 from kvstore.storage.directory import FORMAT, FORMAT_VERSION, MEMBER
@@ -129,6 +130,7 @@ class StoredIdentity:
         else:
             if self._damage:
                 health.add(MEMBER, NO_SHARD, self._damage, Repair.REWRITTEN)
+        remember_first_start(self._config.first_start_file)
         return own
 
     def founding_state(self) -> dict[str, object]:
@@ -140,6 +142,7 @@ class StoredIdentity:
             "cluster": identity.cluster,
             "founders": [list(founder) for founder in identity.founders],
             "version": identity.cluster_version if identity.cluster else __version__,
+            "obstacle": "" if identity.cluster else founding_obstacle(self._config),
         }
 
     def set_cluster_version(self, version: str) -> None:

@@ -182,6 +182,7 @@ def test_the_kubernetes_pods_form_a_cluster(compose):
     compose("build", "n1", seconds=BUILD_SECONDS_MAX)
     *_, stateful_set = yaml.safe_load_all((ROOT / "deploy/kubernetes/kvstore.yaml").read_text())
     (container,) = stateful_set["spec"]["template"]["spec"]["containers"]
+    shell, option, script = container["command"]  # the init container's work goes before it
 
     def pod(name):
         fields, variables = {"metadata.name": name, "metadata.namespace": "test", "spec.nodeName": name}, {}
@@ -190,7 +191,7 @@ def test_the_kubernetes_pods_form_a_cluster(compose):
             variables[one["name"]] = re.sub(r"\$\((\w+)\)", lambda found: variables[found[1]], value)
         return {
             "image": compose.environment["KVSTORE_IMAGE"],
-            "entrypoint": [word.replace("$", "$$") for word in container["command"]],
+            "entrypoint": [shell, option, f"touch /var/lib/kvstore/first-volume\n{script}".replace("$", "$$")],
             "environment": variables,
             "read_only": True,
             "volumes": [f"{secrets}:/etc/kvstore:ro"],

@@ -52,7 +52,7 @@ class LocalPods(contextlib.ExitStack):
             stored = self._plane.call("GET", f"{base}/secrets/{wanted.get('secretName') or wanted['name']}")["data"]
             files = {key: base64.b64decode(value).decode() for key, value in stored.items()}
         elif wanted := source.get("configMap"):
-            files = self._plane.call("GET", f"{base}/configmaps/{wanted['name']}")["data"]
+            files = self._plane.call("GET", f"{base}/configmaps/{wanted['name']}").get("data", {})
         else:
             return {}
         return {item["path"]: files[item["key"]] for item in wanted["items"]} if "items" in wanted else files
@@ -83,9 +83,10 @@ class LocalPods(contextlib.ExitStack):
         words = [localize(expand(word)) for word in command or container["command"] + container.get("args", [])]
         return {"args": words, "env": environment, "cwd": self._folder, "text": True}
 
-    def run(self, pod, *command, init=False):
-        """Runs the pod's container to its end, or another command in it."""
-        (container,) = pod["spec"]["initContainers" if init else "containers"]
+    def run(self, pod, *command, init=""):
+        """Runs the pod's container, or the init container of this name, to its end, or another command in it."""
+        spec = pod["spec"]
+        (container,) = [one for one in spec["initContainers"] if one["name"] == init] if init else spec["containers"]
         return subprocess.run(**self._process(pod, container, command), capture_output=True, timeout=180)
 
     def mount_credentials(self, pod):
@@ -109,8 +110,8 @@ class LocalPods(contextlib.ExitStack):
 
     def start(self, pod):
         self.mount(pod)
-        if "initContainers" in pod["spec"]:
-            done = self.run(pod, init=True)
+        for container in pod["spec"].get("initContainers", []):
+            done = self.run(pod, init=container["name"])
             assert done.returncode == 0, done.stderr
         return self._spawn(pod)
 

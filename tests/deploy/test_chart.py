@@ -118,16 +118,28 @@ def test_the_users_affinity_is_kept_beside_the_charts():
     assert affinity == given
 
 
-def test_only_the_init_container_has_an_api_token():
+def test_only_the_init_containers_have_an_api_token():
     objects = render({})
     pod = pod_of(objects["StatefulSet/kvstore"])
     assert pod["automountServiceAccountToken"] is False
     (token,) = [volume["name"] for volume in pod["volumes"] if "serviceAccountToken" in str(volume)]
     containers = pod["initContainers"] + pod["containers"]
-    assert [one["name"] for one in containers if token in [mount["name"] for mount in one["volumeMounts"]]] == ["zone"]
+    holders = [one["name"] for one in containers if token in [mount["name"] for mount in one["volumeMounts"]]]
+    assert holders == ["zone", "first-start"]
+    assert objects["Role/kvstore-first-start"]["rules"] == [
+        {"apiGroups": [""], "resources": ["configmaps"], "resourceNames": ["kvstore-first-start"], "verbs": ["patch"]}
+    ]
     assert objects["ClusterRole/kvstore:db:kvstore"]["rules"] == [
         {"apiGroups": [""], "resources": ["nodes"], "verbs": ["get"]}
     ]
+
+
+def test_pods_can_do_without_the_api_server():
+    objects = render({"zones": {"source": "none"}, "rememberFirstStart": False})
+    pod = pod_of(objects["StatefulSet/kvstore"])
+    assert not [name for name in objects if "Role" in name or "first-start" in name]
+    assert pod["serviceAccountName"] == "default" and "initContainers" not in pod
+    assert "first-volume" not in str(pod), "nothing would create it"
 
 
 def test_the_follower_is_no_node_and_runs_alone():
@@ -175,7 +187,7 @@ class ApiServer(http.server.BaseHTTPRequestHandler):
     def do_PATCH(self):
         patch = json.loads(self.rfile.read(int(self.headers["Content-Length"])))
         with self.server.calls.open("a") as calls:
-            for key, value in patch["metadata"].get("annotations", {}).items():
+            for key, value in patch.get("data", patch.get("metadata", {}).get("annotations", {})).items():
                 print("-", key, value, file=calls)
         self.do_GET()
 
@@ -188,19 +200,44 @@ def prepare(folder, zones, *, fails="never", down=(), refused=None, pods=4):
         f"#!/bin/sh\nshift 2; echo $* >> calls; case $* in *'{fails}'*) exit 1;; esac; echo '{json.dumps(members)}'\n"
     )
     (folder / "kvctl").chmod(0o700)
+    done = beside_api_server(folder, "prepare.py", "kvstore", str(pods), "3", "1", "1", "60", folder, refused=refused)
+    return done, [" ".join(line.split()[1:4]) for line in (folder / "calls").read_text().splitlines()[1:]]
+
+
+def beside_api_server(folder, script, *arguments, refused):
+    """Runs one of the chart's scripts. `folder` gets its credentials, and the file `calls`."""
     (folder / "calls").touch()
     (folder / "token").touch()
     secure_flags(folder / "tls")
     (folder / "ca.crt").symlink_to("tls/ca.crt")
     tls = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
     tls.load_cert_chain(folder / "tls/node.crt", folder / "tls/node.key")
-    command = [sys.executable, "-IS", CHART / "files/prepare.py", "kvstore", str(pods), "3", "1", "1", "60", folder]
+    command = [sys.executable, "-IS", CHART / "files" / script, *arguments]
     with serving(ApiServer, tls) as api:
         api.refused, api.calls = refused, folder / "calls"
         variables = {"KUBERNETES_SERVICE_HOST": "127.0.0.1", "KUBERNETES_SERVICE_PORT": str(api.server_port)}
         variables |= {"PATH": f"{folder}:{os.defpath}", "NAMESPACE": "db"}
-        done = subprocess.run(command, cwd=folder, env=variables, capture_output=True, text=True)
-    return done, [" ".join(line.split()[1:4]) for line in (folder / "calls").read_text().splitlines()[1:]]
+        return subprocess.run(command, cwd=folder, env=variables, capture_output=True, text=True)
+
+
+@pytest.mark.medium
+@pytest.mark.parametrize(
+    ("pod", "present", "refused", "starts", "may_found"),
+    [
+        ("kvstore-0", ["started/kvstore-1"], None, True, True),
+        ("kvstore-0", ["started/kvstore-0"], "PATCH", True, False),  # it has lost its volume
+        ("kvstore-10", [], "PATCH", True, False),
+        ("kvstore-0", [], "PATCH", False, True),
+        ("kvstore-0", ["volume/data"], "PATCH", True, True),  # an upgrade
+    ],
+)
+def test_only_a_founders_first_volume_may_form_a_cluster(tmp_path, pod, present, refused, starts, may_found):
+    for name in ("started", "volume", *present):
+        (tmp_path / name).mkdir()
+    done = beside_api_server(tmp_path, "record_first_start.py", pod, "map", ".", "started", "volume", refused=refused)
+    assert (done.returncode == 0, (tmp_path / "volume/first-volume").exists()) == (starts, may_found), done.stderr
+    assert (tmp_path / "calls").read_text() == (f"- {pod} started\n" if may_found else "")
+    assert ("HTTP 403" in done.stderr) == bool(refused and may_found)
 
 
 def test_scaling_down_keeps_three_zones(tmp_path):

@@ -44,7 +44,8 @@ def test_each_node_has_an_address_a_volume_a_health_check_and_the_secret() -> No
         assert (environment["KVSTORE_NAME"], node["hostname"]) == (name, name)
         assert environment["KVSTORE_LISTEN"] == f"0.0.0.0:{7000 + number}"
         ports |= set(node["ports"])
-        assert node["volumes"] == [f"{name}:/var/lib/kvstore"]
+        remembers = ["first-start:/var/lib/kvstore-first-start"] if name in FOUNDERS else []
+        assert node["volumes"] == [f"{name}:/var/lib/kvstore", *remembers]
         assert name in file["volumes"]
         assert node["healthcheck"]["test"][0] == "CMD"
         assert node["secrets"] == ["cluster"]
@@ -53,6 +54,14 @@ def test_each_node_has_an_address_a_volume_a_health_check_and_the_secret() -> No
     assert len(ports) == len(NODES)
     published = [port for one in found.values() for port in one.get("ports", ())]
     assert all(port.startswith("${KVSTORE_PUBLISH:-127.0.0.1}:") for port in published)
+
+
+def test_the_image_remembers_the_first_start_in_the_volume_that_the_founders_share() -> None:
+    image = (ROOT / "Dockerfile").read_text()
+    (folder,) = re.findall(r"KVSTORE_FIRST_START_FILE=(\S+)/", image)
+    assert f"\nVOLUME {folder}\n" in image and f"install -d -m 1777 {folder}\n" in image
+    assert f"first-start:{folder}" in services()["n1"]["volumes"]
+    assert yaml.safe_load(TEXT)["volumes"]["first-start"] is None, "so `down -v` deletes it"
 
 
 def test_three_nodes_and_by_a_profile_five_in_three_zones() -> None:
@@ -107,7 +116,7 @@ def test_the_follower_is_a_confined_client_with_a_volume_of_its_own(command, sec
     assert follower["entrypoint"] + words == ["kvctl", "archive", "follow", "/var/lib/kvstore/archive", *options]
     assert follower["stop_grace_period"] == "35s"
     assert services()["archive"]["volumes"] == ["archive:/var/lib/kvstore"]
-    assert len(follower["volumes"]) == len(node["volumes"])
+    assert len(follower["volumes"]) == len(node["volumes"]) - 1, "all but first-start"
     for name in "KVCTL_ENDPOINTS", "KVCTL_CA_FILE", "KVCTL_TOKEN_FILE":
         assert follower["environment"].get(name) == node["environment"].get(name)
     assert follower["read_only"] and follower["cap_drop"] == ["ALL"]

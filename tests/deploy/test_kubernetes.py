@@ -8,6 +8,7 @@ import contextlib
 import http.server
 import json
 import secrets
+import shutil
 import ssl
 import subprocess
 import sys
@@ -302,7 +303,7 @@ def test_a_service_account_that_is_no_longer_wanted_is_dropped(plane, namespace,
     archive = {"enabled": True, "s3": {"url": "s3://b/p", "serviceAccountName": "backup"}}
     plane.install(namespace, {"archive": archive})
     archive["s3"] = {"url": "s3://b/p", "credentialsSecret": "keys"}
-    plane.install(namespace, {"archive": archive, "zones": {"source": "none"}})
+    plane.install(namespace, {"archive": archive, "zones": {"source": "none"}, "rememberFirstStart": False})
     follower = plane.call("GET", f"/apis/apps/v1/namespaces/{namespace}/deployments/kvstore-archive")
     for one in (follower, release.stateful_set()):
         assert one["spec"]["template"]["spec"]["serviceAccountName"] == "default"
@@ -466,9 +467,9 @@ def test_a_pod_without_a_zone_exits(plane, namespace, local, source):
     for pod in pods.values():
         local.mount(pod)
     if source == "node":
-        local.run(pods["c1"], init=True).check_returncode()
+        local.run(pods["c1"], init="zone").check_returncode()
     assert (local.volume(pods["c1"], "zone") / "name").read_text().strip() == "c"
-    done = local.run(pods["bare"], init=source == "node")
+    done = local.run(pods["bare"], init="zone" if source == "node" else "")
     assert done.returncode != 0
     assert f"has no label {ZONE}" in done.stderr
 
@@ -569,6 +570,38 @@ def test_a_cluster_is_installed_grown_and_shrunk(plane, namespace, local):
     assert "k8s" in listed.stdout, listed.stderr
     nodes[0].terminate()
     assert nodes[0].wait(60) == 0
+
+
+def test_founders_that_lose_their_volumes_form_no_cluster_unasked(plane, namespace, local):
+    release = Installation(plane, namespace, local)
+    values = release.values | {"zones": {"source": "none"}}
+    plane.install(namespace, values)
+    pods = scheduled(plane, namespace, 3)
+
+    def is_ready():
+        return all(local.passes(pod, "readinessProbe") for pod in pods)
+
+    nodes = [local.start(pod) for pod in pods]
+    eventually(is_ready)
+    plane.install(namespace, values | {"clientService": {"annotations": {"an": "upgrade"}}})
+    for pod, node in zip(pods, nodes, strict=True):
+        node.kill()
+        node.wait()
+        shutil.rmtree(local.volume(pod, "data"))
+    for pod in pods[1:]:
+        local.start(pod)
+    eventually(lambda: all(local.passes(pod, "startupProbe") for pod in pods[1:]))
+    local.mount(pods[0])
+    local.run(pods[0], init="first-start").check_returncode()
+    refused = local.run(pods[0], "env", "KVSTORE_START_TIMEOUT_MS=3000", *pods[0]["spec"]["containers"][0]["command"])
+    assert refused.returncode == 75 and "kvstore-0 had data before" in refused.stderr, refused.stderr
+
+    local.start(pods[0])
+    eventually(lambda: local.passes(pods[0], "startupProbe"))
+    (command,) = manual("/var/lib/kvstore/started")
+    for pod in pods:
+        local.run(pod, *command.partition(" -- ")[2].partition(";")[0].split()).check_returncode()
+    eventually(is_ready)
 
 
 def test_a_stopping_node_runs_on_until_it_can_stop(plane, namespace, local):

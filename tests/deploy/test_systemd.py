@@ -11,6 +11,7 @@ from string import Template
 import pytest
 
 from kvstore.cli import failure
+from kvstore.cli.deploy.install import PURGED
 from kvstore.cli.main import kvctl
 from kvstore.cli.server.settings import SETTINGS
 
@@ -41,6 +42,14 @@ def test_its_command_and_what_it_says_of_exit_codes_fit_the_program() -> None:
     assert command.startswith(f"{PROGRAM} serve ")
     assert "RestartPreventExitStatus=2" in text  # of cli/server/serve: refused to start
     assert not re.search("^LoadCredential", text, re.MULTILINE), "a reload would read a stale copy"
+
+
+def test_it_remembers_the_first_start_in_a_writable_folder_that_a_purge_deletes() -> None:
+    text = UNIT.read_text()
+    (file,) = re.findall(r"^Environment=KVSTORE_FIRST_START_FILE=(.*)$", text, re.MULTILINE)
+    folder = Path(file).parent
+    assert re.search(rf"^ExecStartPre=.* -o kvstore .* {folder}\nReadWritePaths=-{folder}$", text, re.MULTILINE)
+    assert folder in PURGED
 
 
 def test_the_followers_command_takes_the_example_settings(tmp_path: Path) -> None:

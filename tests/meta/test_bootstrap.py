@@ -13,6 +13,7 @@ from collections import Counter
 from collections.abc import Mapping
 from pathlib import Path
 
+import msgspec
 import pytest
 
 from kvstore.base.config import NodeConfig
@@ -20,6 +21,7 @@ from kvstore.base.errors import DuplicateName, StartRefused, Unauthenticated, Un
 from kvstore.base.ids import META_SHARD, random_id
 from kvstore.meta import bootstrap as founding
 from kvstore.meta.bootstrap import Founding, FoundingState, founding_shards
+from kvstore.meta.first_start import founding_obstacle
 from kvstore.placement.model.observed import NodeView, shard_view
 from kvstore.placement.model.view import View
 from kvstore.placement.schedulers.repair import repair
@@ -45,6 +47,7 @@ class World:
         self.disks: dict[str, NodeIdentity] = {}  # by name; survives a crash
         self.listening: dict[str, str] = {}  # address -> name
         self.joined: dict[str, str] = {}  # name -> node id
+        self.configs: dict[str, NodeConfig] = {}  # by name
         self.refuses: set[str] = set()  # addresses that use a different cluster secret
 
     async def founding(self, address: str) -> FoundingState:
@@ -55,7 +58,8 @@ class World:
         if address in self.refuses:
             raise Unauthenticated("signed with another cluster secret")
         identity = self.disks[name]
-        return FoundingState(identity.name, identity.node, identity.cluster, identity.founders)
+        obstacle = founding_obstacle(self.configs[name]) if name in self.configs else ""
+        return FoundingState(identity.name, identity.node, identity.cluster, identity.founders, obstacle=obstacle)
 
     async def join(self, address: str, *, name: str, node_id: str, own_address: str, labels: Mapping[str, str]) -> str:
         state = await self.founding(address)
@@ -82,7 +86,7 @@ class World:
             start_timeout_ms=timeout_ms,
             **settings,  # type: ignore[arg-type]
         )
-        self.listening[config.listen] = name
+        self.listening[config.listen], self.configs[name] = name, config
         if self.disks[name].cluster:
             return
         identity = await Founding(config, self.disks[name], self, self.rng).run()
@@ -125,6 +129,46 @@ async def test_crash_before_the_identity_is_durable_is_repeated(crashing: str, s
 
     await asyncio.gather(*map(run, NAMES))
     world.check_one_cluster()
+
+
+@pytest.mark.parametrize("marked", [NAMES, *((name,) for name in NAMES)], ids="+".join)
+async def test_one_founder_that_had_data_prevents_a_new_cluster(marked: tuple[str, ...], tmp_path: Path) -> None:
+    world = World()
+    for name in marked:
+        (tmp_path / name).touch()
+    starts = [world.start(name, timeout_ms=100, first_start_file=tmp_path / name) for name in NAMES]
+    for error in await asyncio.gather(*starts, return_exceptions=True):
+        assert isinstance(error, StartRefused) and f"run `rm {tmp_path}/" in str(error)
+    running = asyncio.gather(*(world.start(name, first_start_file=tmp_path / name) for name in NAMES))
+    await asyncio.sleep(0.01)
+    assert not any(identity.cluster for identity in world.disks.values())
+    for name in marked:
+        (tmp_path / name).unlink()
+    await running
+    world.check_one_cluster()
+
+
+async def test_founders_may_share_the_first_start_file(tmp_path: Path) -> None:
+    world = World()
+
+    async def run(name: str) -> None:
+        await world.start(name, first_start_file=tmp_path / "started")
+        (tmp_path / "started").touch()
+
+    await asyncio.gather(*map(run, NAMES))
+    world.check_one_cluster()
+
+
+@pytest.mark.parametrize("flags", [{}, {"initial_cluster": {}, "join": (ADDRESSES["n2"],)}], ids=["founder", "join"])
+async def test_a_node_that_had_data_may_join(flags: dict[str, object], tmp_path: Path) -> None:
+    world = World()
+    await asyncio.gather(*map(world.start, NAMES))
+    for name in NAMES:  # as after `kvctl node remove n1`
+        world.disks[name] = msgspec.structs.replace(world.disks[name], founders=world.disks[name].founders[1:])
+    world.wipe("n1")
+    (tmp_path / "started").touch()
+    await world.start("n1", first_start_file=tmp_path / "started", **flags)
+    assert world.disks["n1"].cluster == world.disks["n2"].cluster
 
 
 async def test_founder_that_was_not_there_in_time_takes_part_later() -> None:

@@ -23,11 +23,15 @@ maxUnavailable: 1
 # Makes rollouts obey maxUnavailable, and refuses to scale down without the Job; see docs/kubernetes.md. It has no effect
 # before Kubernetes 1.30. Set it to false if you may not create ValidatingAdmissionPolicies, which are cluster-wide.
 admissionPolicy: true
+# Keeps the first three pods from forming an empty cluster after losing their volumes. An init container records each
+# one's first start in the ConfigMap NAME-first-start, with a Role that can only patch that. Set it to false if you may
+# not create Roles, or if pods cannot reach the API server.
+rememberFirstStart: true
 
 zones:
   # Where a pod learns its zone. One that finds none exits and says why.
-  #   node: an init container reads its Node. This creates a ClusterRole that can only get Nodes, and no other container
-  #         has the token.
+  #   node: an init container reads its Node. This creates a ClusterRole that can only get Nodes. The node's container
+  #         has no token.
   #   pod:  from the pod's own label, without any permission. The API server must copy the label from the Node, which
   #         needs its PodTopologyLabelsAdmission feature.
   #   none: no zones. Replicas are spread over machines only.

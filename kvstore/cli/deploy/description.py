@@ -23,6 +23,7 @@ SETTINGS_FILE, CLIENT_FILE = "settings.toml", "client.env"
 SECRETS, ARCHIVE, PROMETHEUS, GRAFANA = "secrets", "archive", "prometheus", "grafana"
 ETC = PurePosixPath("/etc/kvstore")
 DATA = PurePosixPath("/var/lib/kvstore")
+FIRST_START = PurePosixPath("/var/lib/kvstore-first-start")  # the folder of the unit's --first-start-file
 LOGS = PurePosixPath("/var/log/kvstore")
 PROGRAMS = "/opt/kvstore/bin"  # as the units have it
 NODE_UNIT, FOLLOWER_UNIT = "kvstore.service", "kvstore-archive.service"
@@ -127,7 +128,7 @@ class Archive(_Record, frozen=True, kw_only=True):
         if self.s3_endpoint or self.s3_instance_role:
             raise ValueError("the --s3 options need an s3:// archive")
         if self.url in _SYSTEM_DIRECTORIES or any(
-            PurePosixPath(self.url).is_relative_to(one) for one in (*HIDDEN, ETC, DATA, LOGS)
+            PurePosixPath(self.url).is_relative_to(one) for one in (*HIDDEN, ETC, DATA, FIRST_START, LOGS)
         ):
             raise ValueError(f"the follower cannot keep an archive in {self.url}: use a volume such as /mnt/backup")
 

@@ -27,6 +27,7 @@ import kvstore
 from kvstore.cli.deploy.description import (
     ARCHIVE,
     DATA,
+    FIRST_START,
     FOLLOWER_UNIT,
     HIDDEN,
     HOST_FILE,
@@ -46,7 +47,7 @@ from kvstore.cli.target import NumberRange
 FORMING_SECONDS = 3.0  # for a few attempts to reach the other hosts
 ROTATION_SECONDS = 10.0  # for a peer that is restarting
 LOCK_FILE = "/run/kvstore-install.lock"
-PURGED = (Path(DATA), Path(LOGS), INSTALLED)
+PURGED = (Path(DATA), Path(FIRST_START), Path(LOGS), INSTALLED)
 NODE, FOLLOWER = Service(NODE_UNIT), Service(FOLLOWER_UNIT)
 _FORCE_HINT = "--force goes on regardless"
 

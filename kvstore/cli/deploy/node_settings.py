@@ -33,6 +33,7 @@ FILES = {  # by setting
 }
 MEMBERS = "initial-cluster"
 _DECIDED = {*FILES, MEMBERS, "name", "data", "processes", "listen", "advertise", "join", "labels", "insecure"}
+_DECIDED |= {"first-start-file"}  # by the unit
 _DECIDED |= {"tls-mode", "auth-mode", "secret-mode"}  # a bundle's cluster is secure from its start
 _PARSERS = {setting.name: setting.parse for setting in SETTINGS}
 
@@ -75,7 +76,7 @@ def node_toml(bundle: Bundle, host: Host, further: Mapping[str, Any]) -> str:
     """Every host lists all hosts as initial members, whenever it was added.
 
     Invariant: a node with an empty directory joins the cluster of any listed host, and forms a new one only if all of
-    them answer that they have none. So the same folder serves the first start, a replacement and a rebuild.
+    them answer that they never had one. So the same folder serves the first start, a replacement and a rebuild.
     """
     everywhere = "[::]" if host.is_ipv6 else "0.0.0.0"  # the host's name may resolve to loopback on the host itself
     values: dict[str, Any] = {

@@ -201,6 +201,9 @@ SETTINGS = (
     Setting("initial-cluster", "initial_cluster", _members, "n1=HOST:PORT,...",
             "Initial members, identical on each of them. Used only if the data directory is empty."),
     Setting("join", "join", _addresses, "HOST:PORT,...", "Join an existing cluster through any of these members."),
+    Setting("first-start-file", "first_start_file", _path, "FILE",
+            "A file outside the data volume, created once the node is a member. While it exists, a node with an empty "
+            "data directory may join a cluster, but forms no new one."),
     Setting("labels", "labels", _labels, "zone=a,host=b", "Failure domain labels, used to spread replicas."),
     Setting("cluster-secret-file", "cluster_secrets", _path, "FILE",
             "File with the shared cluster secret (two lines during rotation). This or --root-token-file is required "

@@ -134,6 +134,16 @@ spec:
 {{- end }}
 {{- end }}
 
+{{/* Empty for false. `helm upgrade --reuse-values` from an earlier chart leaves the value absent. */}}
+{{- define "kvstore.remembersFirstStart" -}}
+{{- if dig "rememberFirstStart" true .Values.AsMap }}true{{ end }}
+{{- end }}
+
+{{/* Empty unless an init container of the nodes' pods talks to the API server. */}}
+{{- define "kvstore.hasAccount" -}}
+{{- if or (eq .Values.zones.source "node") (include "kvstore.remembersFirstStart" .) }}true{{ end }}
+{{- end }}
+
 {{/* Empty for false. The value is absent after `helm upgrade --reuse-values` from a chart that lacked it. */}}
 {{- define "kvstore.hasAdmissionPolicy" -}}
 {{- if and (dig "admissionPolicy" true .Values.AsMap) (.Capabilities.APIVersions.Has "admissionregistration.k8s.io/v1/ValidatingAdmissionPolicy") }}true{{ end }}

@@ -2,6 +2,8 @@
 because they are immutable. So do the nodes' names, addresses and data directory. */}}
 {{- $name := include "kvstore.name" . }}
 {{- $zones := .Values.zones }}
+{{- $remembers := include "kvstore.remembersFirstStart" . }}
+{{- $hasAccount := include "kvstore.hasAccount" . }}
 {{- $founders := list }}
 {{- range $i, $address := splitList "," (include "kvstore.seeds" .) }}
   {{- $founders = append $founders (printf "%s-%d=%s" $name $i $address) }}
@@ -44,9 +46,11 @@ spec:
       terminationGracePeriodSeconds: {{ .Values.terminationGracePeriodSeconds }}
       {{- include "kvstore.spread" . | nindent 6 }}
       {{- /* Always named: if the field is left out, Kubernetes keeps the previous account. */}}
-      serviceAccountName: {{ eq $zones.source "node" | ternary $name "default" | quote }}
-      {{- if eq $zones.source "node" }}
+      serviceAccountName: {{ empty $hasAccount | ternary "default" $name | quote }}
+      {{- if $hasAccount }}
       initContainers:
+      {{- end }}
+      {{- if eq $zones.source "node" }}
         - name: zone
           {{- include "kvstore.container" . | nindent 10 }}
           command:
@@ -60,6 +64,23 @@ spec:
           volumeMounts:
             - {name: kubernetes, mountPath: /run/kubernetes, readOnly: true}
             - {name: zone, mountPath: /run/zone}
+      {{- end }}
+      {{- if $remembers }}
+        - name: first-start
+          {{- include "kvstore.container" . | nindent 10 }}
+          command:
+            - python3
+            - -c
+            - | {{- .Files.Get "files/record_first_start.py" | trim | nindent 14 }}
+          args: ["$(POD)", {{ $name }}-first-start, /run/kubernetes, /run/first-start, /var/lib/kvstore]
+          env:
+            - {name: POD, valueFrom: {fieldRef: {fieldPath: metadata.name}}}
+            - {name: NAMESPACE, valueFrom: {fieldRef: {fieldPath: metadata.namespace}}}
+          resources: {{- toYaml .Values.resources | nindent 12 }}
+          volumeMounts:
+            - {name: kubernetes, mountPath: /run/kubernetes, readOnly: true}
+            - {name: first-start, mountPath: /run/first-start, readOnly: true}
+            - {name: data, mountPath: /var/lib/kvstore}
       {{- end }}
       containers:
         - name: kvstore
@@ -75,6 +96,9 @@ spec:
                 exit 2
               fi
               export KVSTORE_LABELS="zone=$zone,$KVSTORE_LABELS"
+              {{- end }}
+              {{- if $remembers }}
+              [ -e /var/lib/kvstore/first-volume ] || touch "$KVSTORE_FIRST_START_FILE"
               {{- end }}
               case $KVSTORE_NAME in
                 {{ $name }}-[012]) exec kvstore serve --initial-cluster "$FOUNDERS" ;;
@@ -93,6 +117,7 @@ spec:
             {{- end }}
             - {name: KVSTORE_LABELS, value: "host=$(HOST)"}
             - {name: KVSTORE_DATA, value: /var/lib/kvstore/data}
+            - {name: KVSTORE_FIRST_START_FILE, value: /var/lib/kvstore/started}
             - {name: KVSTORE_CLUSTER_SECRET_FILE, value: /etc/kvstore/cluster}
             - {name: KVSTORE_ROOT_TOKEN_FILE, value: /etc/kvstore/root-token}
             - {name: KVSTORE_TLS_CA, value: {{ $tls }}/ca.crt}
@@ -153,10 +178,16 @@ spec:
         - name: tls
           secret: {secretName: {{ quote . }}, defaultMode: 288}
         {{- end }}
+        {{- if $hasAccount }}
+        - {{ include "kvstore.kubernetesVolume" . | nindent 10 | trim }}
+        {{- end }}
+        {{- if $remembers }}
+        - name: first-start
+          configMap: {name: {{ $name }}-first-start, optional: true}
+        {{- end }}
         {{- if eq $zones.source "node" }}
         - name: zone
           emptyDir: {}
-        - {{ include "kvstore.kubernetesVolume" . | nindent 10 | trim }}
         {{- else if eq $zones.source "pod" }}
         - name: zone
           downwardAPI:

@@ -1,11 +1,13 @@
-{{- if eq .Values.zones.source "node" }}
-{{- $role := printf "kvstore:%s:%s" .Release.Namespace (include "kvstore.name" .) }}
+{{- if include "kvstore.hasAccount" . }}
 apiVersion: v1
 kind: ServiceAccount
 metadata:
   name: {{ include "kvstore.name" . | quote }}
   labels: { {{- include "kvstore.label" . -}} }
 automountServiceAccountToken: false
+{{- end }}
+{{- if eq .Values.zones.source "node" }}
+{{- $role := printf "kvstore:%s:%s" .Release.Namespace (include "kvstore.name" .) }}
 ---
 apiVersion: rbac.authorization.k8s.io/v1
 kind: ClusterRole

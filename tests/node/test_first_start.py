@@ -1,0 +1,97 @@
+"""With --first-start-file, a node that had data forms no new cluster until the operator deletes that file."""
+
+import asyncio
+import errno
+import shutil
+
+import pytest
+
+from kvstore.base.config import NodeConfig
+from kvstore.base.errors import StartRefused
+from kvstore.meta.first_start import founding_obstacle
+from kvstore.testing import LocalCluster
+from kvstore.testing.polling import until
+from kvstore.testing.process_cluster import NodeProcess
+from tests.cli.serve_process import two_free_ports
+from tests.node.members import QUICK
+from tests.storage.blindness import blind_to
+
+
+@pytest.mark.medium
+@pytest.mark.parametrize("is_upgraded", [False, True])
+async def test_a_single_node_that_lost_its_volume_waits_for_it_or_for_the_operator(tmp_path, is_upgraded):
+    file = tmp_path / "elsewhere" / "started"
+    async with LocalCluster(nodes=1, first_start_file=file, **QUICK) as cluster, cluster.client(timeout=30) as kv:
+        data, volume = cluster.folder / "n1", cluster.folder / "volume"
+        await kv.put("key", b"value")
+        if is_upgraded:
+            await cluster.stop("n1")
+            file.unlink()
+            await cluster.start("n1")
+        await cluster.kill("n1")
+        data.rename(volume)
+        for _ in range(2):  # the first attempt leaves new files
+            with pytest.raises(StartRefused, match=f"n1 had data before.*`rm {file}`"):
+                await cluster.start("n1")
+        shutil.rmtree(data)
+        volume.rename(data)
+        await cluster.start("n1")
+        assert await kv.get("key") == b"value"
+
+        await cluster.kill("n1")
+        shutil.rmtree(data)
+        file.unlink()
+        assert (await cluster.start("n1")).has_founded and file.exists()
+
+
+@pytest.mark.medium
+async def test_a_new_machine_forms_no_cluster_with_founders_that_had_data(tmp_path):
+    async with LocalCluster(nodes=2, first_start_file=tmp_path / "started", **QUICK) as cluster:
+        for name in ("n1", "n2"):
+            await cluster.kill(name)
+            shutil.rmtree(cluster.folder / name)
+        waiting = asyncio.create_task(cluster.start("n2"))
+        await until((cluster.folder / "n2" / "FORMAT").exists)
+        cluster._settings.update(first_start_file=tmp_path / "new", start_timeout_ms=1_000)
+        with pytest.raises(StartRefused, match="n2 had data before"):
+            await cluster.start("n1")
+        (tmp_path / "started").unlink()
+        cluster._settings.update(start_timeout_ms=60_000)
+        await asyncio.gather(waiting, cluster.start("n1"))
+
+
+@pytest.mark.slow
+async def test_a_host_of_several_nodes_that_lost_its_volume_exits(tmp_path):
+    file = tmp_path / "started"
+    flags = ["--processes", "2", "--reserve-bytes", "0", "--first-start-file", str(file)]
+    host = NodeProcess("a", tmp_path, port=two_free_ports(), flags=flags)
+    await host.start()
+    try:
+        await until((host.data / "node-2" / "MEMBER").exists)
+    finally:
+        await host.stop()
+    shutil.rmtree(host.data)
+    await host.start()
+    try:
+        assert await host.ended(60) == 2
+    finally:
+        await host.kill()
+    assert f"rm {file}" in "".join(host.output())
+
+
+async def test_a_file_that_cannot_be_written_stops_no_node(tmp_path, caplog):
+    (tmp_path / "no folder").touch()
+    async with LocalCluster(nodes=1, first_start_file=tmp_path / "no folder" / "started", **QUICK):
+        assert "can't write --first-start-file" in caplog.text
+
+
+def test_a_file_that_cannot_be_seen_prevents_a_new_cluster(tmp_path):
+    config = NodeConfig(name="n1", data=tmp_path / "data", first_start_file=tmp_path / "started")
+    assert not founding_obstacle(config)
+    with blind_to(tmp_path / "started", errno.EIO):
+        assert "cannot tell whether it had data" in founding_obstacle(config)
+
+
+def test_the_file_cannot_be_in_the_data_directory(tmp_path):
+    with pytest.raises(StartRefused, match="must be outside --data"):
+        NodeConfig(name="n1", data=tmp_path, first_start_file=tmp_path / "started")
