@@ -145,5 +145,13 @@ def test_a_node_that_is_unwell(fields, kind):
 def test_keys_without_a_replica_count_once_every_node_misses_them():
     statuses = [one | {"incomplete_keyspaces": ["shop"]} for one in records()]
     assert said(judge(statuses)) == ("unavailable", [("no_replica", [], [])])
+    assert said(judge(statuses, (), {5: Routed("removed", ["removed"])}))[1][0] == ("no_leader", [], [5])
     statuses[0]["incomplete_keyspaces"] = []
     assert said(judge(statuses)) == HEALTHY
+
+
+def test_a_second_process_counts_while_it_is_seen():
+    seen = {"name": "n2", "address": "h:2", "second_address": "h:9", "age_ms": 900}
+    (reason,) = judge([one | {"duplicates": [seen]} for one in records()])["reasons"]
+    assert (reason["kind"], reason["text"]) == ("duplicate", "n2 at h:2 has a second process at h:9")
+    assert said(judge([one | {"duplicates": [seen | {"age_ms": 60_000}]} for one in records()])) == HEALTHY

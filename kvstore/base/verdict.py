@@ -20,7 +20,9 @@ from kvstore.base.health import Ailment
 from kvstore.base.ids import META_SHARD
 
 LAG_ENTRIES = 1_000  # well above the normal lag of a busy follower
+DUPLICATE_MS = 15_000  # a second process that has not been seen for this long has ended
 NAMED_MAX = 6  # shards in a text
+TOO_SLOW = "it did not answer in time"
 OUTAGES = frozenset({Fault.NO_LEADER, Fault.NO_QUORUM, Fault.NO_REPLICA})
 
 _Held = list[tuple[str, documents.ReplicaStatus]]  # one shard's replicas, each with its node's name
@@ -49,15 +51,16 @@ def judge(
     *,
     knows_members: bool = True,
 ) -> Verdict:
-    """Each member is in `statuses` or in `absent`. `routes` adds the shards that only absent members hold, and the
+    """Each member is in `statuses` or in `absent`. `routes` adds the shards that no record has, and the
     voters that a leader older than 0.6 does not list."""
     answered = {status["name"] for status in statuses}
     # A replaced member may still be listed beside its successor.
     missing = {one.name: one for one in absent if one.name not in answered}
-    shards = _Shards(statuses, missing, routes or {})
+    incomplete = incomplete_keyspaces(statuses)
+    shards = _Shards(statuses, missing, routes or {}, may_lack_some=bool(missing or incomplete))
     reasons = [*_of_absent(missing.values(), statuses), *_of_nodes(statuses), *shards.reasons()]
-    if names := incomplete_keyspaces(statuses):
-        reasons.append(_reason(Fault.NO_REPLICA, f"keys without a running replica: keyspace {', '.join(names)}"))
+    if incomplete:
+        reasons.append(_reason(Fault.NO_REPLICA, f"keys without a running replica: keyspace {', '.join(incomplete)}"))
     if not knows_members:
         reasons.append(_reason(Fault.UNCHECKED, "not checked: the member list"))
     order: list[str] = list(Fault)
@@ -104,6 +107,9 @@ def _of_nodes(statuses: Sequence[documents.Status]) -> Iterator[VerdictReason]:
             kind = Fault.DISK_FULL if Ailment.DISK_FULL in ailments else Fault.UNHEALTHY
             text = f"{titled(status['name'], status.get('host'))} is unhealthy: {'; '.join(ailments.values())}"
             yield _reason(kind, text, [status["name"]])
+    seen = [one for status in statuses for one in status.get("duplicates", ()) if one["age_ms"] < DUPLICATE_MS]
+    for name, first, second in sorted({(one["name"], one["address"], one["second_address"]) for one in seen}):
+        yield _reason(Fault.DUPLICATE, f"{name} at {first} has a second process at {second}", [name])
     damaged = [one["name"] for one in statuses if unrepaired_shards(one.get("disk"))]
     isolated = [one["name"] for one in statuses if one.get("isolated")]  # it cannot tell who is at fault
     swollen = [one["name"] for one in statuses if is_beyond_budget(one)]
@@ -145,15 +151,20 @@ class _Shards:
     """Judges each shard by its leader's record and by those of its other replicas."""
 
     def __init__(
-        self, statuses: Sequence[documents.Status], absent: Mapping[str, Absent], routes: Mapping[int, Routed]
+        self,
+        statuses: Sequence[documents.Status],
+        absent: Mapping[str, Absent],
+        routes: Mapping[int, Routed],
+        *,
+        may_lack_some: bool,
     ) -> None:
         self._routes = routes
         self._answered = {status["name"] for status in statuses}
         self._unchecked = {name for name, one in absent.items() if one.is_alive}
         self._down = absent.keys() - self._unchecked
         self._astray: dict[tuple[str, str], list[int]] = {}  # shards, by node and cause
-        # While every member answers, a route without a replica is only out of date.
-        self.held: dict[int, _Held] = {shard: [] for shard in (META_SHARD, *(routes if absent else ()))}
+        # Unless the records may lack some shards, a route without a replica is only out of date.
+        self.held: dict[int, _Held] = {shard: [] for shard in (META_SHARD, *(routes if may_lack_some else ()))}
         for status in statuses:
             for replica in status["shards"]:
                 if not replica.get("retired"):

@@ -26,6 +26,7 @@ class Fault(StrEnum):
     UNHEALTHY = "unhealthy"
     ISOLATED = "isolated"
     NOT_FOLLOWING = "not_following"
+    DUPLICATE = "duplicate"
     MEMORY = "memory"
     UNCHECKED = "unchecked"
 
