@@ -39,16 +39,13 @@ class MemberReports:
         self._relayed = 0
         self.handlers = [calls.member_report.handled_by(self._report_here)]
 
-    async def fetch(self, name: str, path: str) -> Any:
+    async def fetch(self, name: str, path: str, address: str = "") -> Any:
         """Needs no quorum. Raises Unavailable if the member does not answer, and Invalid if it is too old."""
         if name == self._name:
             return self._local[path]()
-        members = [member for member in await self._members() if member["name"] == name]
-        if not members:
-            raise NotFound(f"there is no member {name}")
+        address = address or await self._address_of(name)
         if self._relayed >= RELAYED_MAX:
             raise Overloaded(f"{RELAYED_MAX} requests for other members' reports are already waiting")
-        address = min(members, key=lambda member: member["state"] in ("dead", "left"))["address"]
         self._relayed += 1
         try:
             return (await self._peers.admin(address, calls.member_report(name=name, path=path))).report
@@ -58,6 +55,12 @@ class MemberReports:
             raise Unavailable(error.message) from None  # definite: a report changes nothing
         finally:
             self._relayed -= 1
+
+    async def _address_of(self, name: str) -> str:
+        members = [member for member in await self._members() if member["name"] == name]
+        if not members:
+            raise NotFound(f"there is no member {name}")
+        return min(members, key=lambda member: member["state"] in ("dead", "left"))["address"]
 
     async def _fetch_from_older(self, name: str, address: str, path: str) -> Any:
         """Nodes before 0.4 have only the public routes, which answer if authentication is off."""

@@ -63,6 +63,8 @@ from kvstore.replica.environment import Environment
 from kvstore.replica.replica import Replica
 from kvstore.router.router import ShardRouter
 
+SUCCESSOR_SECONDS = 0.1  # between looks for a new leader, while a call waits for the old one
+
 
 class NodeAdmin:
     """Implements `service.protocol.Admin`."""
@@ -213,7 +215,7 @@ class NodeAdmin:
                 leader = self.leader_address(shard)
                 if leader is None:
                     raise Unavailable(f"no leader of shard {shard} is known")
-                return await self._peers.admin(leader, call, seconds=left)
+                return await self._ask_leader(shard, leader, call, left)
             except KVError as error:
                 if not isinstance(error, NotLeader | Unavailable):
                     if unknown and error.definite:
@@ -228,6 +230,28 @@ class NodeAdmin:
                     break
             await asyncio.sleep(self._environment.rng.uniform(0.05, 0.15))
         raise Unavailable(why, definite=not unknown)
+
+    async def _ask_leader(self, shard: int, address: str, call: AdminCall[R], seconds: float) -> R:
+        """A call without an effect is given up once another node leads, since a frozen leader would never answer."""
+        if call.operation.effect:
+            return await self._peers.admin(address, call, seconds=seconds)
+        loop = asyncio.get_running_loop()
+
+        def check() -> None:
+            nonlocal timer
+            if (route := self._router.route_of(shard)) is not None and route.address not in (None, address):
+                wait.reschedule(loop.time())
+            else:
+                timer = loop.call_later(SUCCESSOR_SECONDS, check)
+
+        timer = loop.call_later(SUCCESSOR_SECONDS, check)
+        try:
+            async with asyncio.timeout(None) as wait:
+                return await self._peers.admin(address, call, seconds=seconds)
+        except TimeoutError:
+            raise NotLeader(f"{address} no longer leads shard {shard}") from None
+        finally:
+            timer.cancel()
 
     async def perform(self, operation: str, arguments: Mapping[str, Any]) -> dict[str, Any]:
         """Run the operation on this node, or raise NotLeader. Requests from peers enter here."""
@@ -294,8 +318,8 @@ class NodeAdmin:
     def shards(self) -> list[documents.Shard]:
         return self._status.shards()
 
-    async def member_report(self, name: str, path: str) -> Any:
-        return await self._reports.fetch(name, path)
+    async def member_report(self, name: str, path: str, address: str = "") -> Any:
+        return await self._reports.fetch(name, path, address)
 
     async def ready(self, *, partial: bool = False) -> documents.Ready:
         return await (self._readiness.useful() if partial else self._readiness.ready())

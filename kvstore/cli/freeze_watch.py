@@ -3,7 +3,8 @@
 A paused process still accepts connections, and a healthy node may need most of a minute for some answers. A timeout
 cannot tell the two apart, but a probe can.
 
-Invariant: a request is ended only if its node fails a probe that another node answers. So a slow link ends none.
+Invariant: a request is ended only if its node fails a probe that another node answers in a fraction of the time. So
+           neither a slow link nor a slow cluster ends any.
 """
 
 from __future__ import annotations
@@ -11,18 +12,32 @@ from __future__ import annotations
 import asyncio
 from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 from contextlib import asynccontextmanager
+from typing import NamedTuple
 
-CHECK_SECONDS = 1.0  # also how long a request waits before its node is probed
+from kvstore.base.tasks import Tasks
+
 PROBE_SECONDS = 3.0
 AVOID_SECONDS = 60.0
 WITNESSES_MAX = 3
+SLOWER_MAX = 5  # a node gets this many times as long as the first to answer
+
+
+class Patience(NamedTuple):
+    check_seconds: float  # between checks; also how long a request waits before its node is probed
+    probe_seconds: float  # the least time that a node gets to answer a probe
+
+
+FOR_WORK = Patience(1.0, PROBE_SECONDS)  # ending a request of a backup or a check loses work
+FOR_REPORTS = Patience(0.1, 1.0)  # somebody is waiting
 
 
 class FreezeWatch:
     """Has no effect unless `run` is running. A node is named by its endpoint, such as http://HOST:PORT."""
 
-    def __init__(self) -> None:
+    def __init__(self, patience: Patience = FOR_WORK) -> None:
+        self._patience = patience
         self._waiting: dict[asyncio.Timeout, tuple[str, float]] = {}  # the node, and since when
+        self._probed: set[str] = set()
         self._frozen_at: dict[str, float] = {}
 
     @asynccontextmanager
@@ -41,18 +56,55 @@ class FreezeWatch:
 
     async def run(self, endpoints: Callable[[], Sequence[str]], answers: Callable[[str], Awaitable[bool]]) -> None:
         """Until cancelled. `answers` probes a node, for at most PROBE_SECONDS."""
-        now = asyncio.get_running_loop().time
-        while True:
-            await asyncio.sleep(CHECK_SECONDS)
-            if not (late := {node for node, since in self._waiting.values() if since < now() - CHECK_SECONDS}):
-                continue
-            others = [node for node in endpoints() if node not in late]
-            if len(nodes := [*late, *others[:WITNESSES_MAX]]) == 1:
-                continue
-            answered = dict(zip(nodes, await asyncio.gather(*map(answers, nodes)), strict=True))
-            frozen = {node for node in late if not answered[node]} if any(answered.values()) else set()
-            self._frozen_at |= dict.fromkeys(frozen, now())
-            for limit, (node, _) in list(self._waiting.items()):
-                if node in frozen:
-                    del self._waiting[limit]
-                    limit.reschedule(now())
+        now, seconds, tasks = asyncio.get_running_loop().time, self._patience.check_seconds, Tasks()
+        try:
+            while True:
+                await asyncio.sleep(seconds)
+                late = {
+                    limit: node
+                    for limit, (node, since) in self._waiting.items()
+                    if since < now() - seconds and node not in self._probed
+                }
+                if late:
+                    self._probed.update(late.values())
+                    tasks.spawn(self._check(late, endpoints(), answers))
+        finally:
+            await tasks.close()
+
+    async def _check(
+        self, late: dict[asyncio.Timeout, str], endpoints: Sequence[str], answers: Callable[[str], Awaitable[bool]]
+    ) -> None:
+        nodes = list(dict.fromkeys(late.values()))
+        witnesses = [one for one in endpoints if one not in nodes][:WITNESSES_MAX]
+        try:
+            silent = await self._silent([*nodes, *witnesses], answers)
+        finally:
+            self._probed.difference_update(nodes)
+        now = asyncio.get_running_loop().time()
+        # A node that only others can reach fails every probe, but may have answered through them meanwhile.
+        frozen = [node for limit, node in late.items() if node in silent and limit in self._waiting]
+        self._frozen_at |= dict.fromkeys(frozen, now)
+        for limit, (node, _) in list(self._waiting.items()):
+            if node in frozen:
+                del self._waiting[limit]
+                limit.reschedule(now)
+
+    async def _silent(self, nodes: Sequence[str], answers: Callable[[str], Awaitable[bool]]) -> list[str]:
+        """Those that fail a probe which another answers."""
+        now, tasks = asyncio.get_running_loop().time, Tasks()
+        began = now()
+        took: dict[str, float] = {}
+
+        async def probe(node: str) -> None:
+            if await answers(node):
+                took[node] = now() - began
+
+        try:
+            probes = {tasks.spawn(probe(node)) for node in nodes} if len(nodes) > 1 else set()
+            while probes and not took:
+                _, probes = await asyncio.wait(probes, return_when=asyncio.FIRST_COMPLETED)
+            seconds = max(self._patience.probe_seconds, SLOWER_MAX * min(took.values(), default=0))
+            await asyncio.sleep(began + seconds - now())
+        finally:
+            await tasks.close()
+        return [node for node in nodes if node not in took] if took else []

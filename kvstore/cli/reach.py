@@ -3,6 +3,7 @@
 The node that answered relays the request. If it cannot, because it is older than 0.4 or cut off from the member, the
 other endpoints and the advertised address are tried.
 
+Invariant: a request for a member waits for that member, also when another relays it, so it ends if that one is frozen.
 Invariant: a status counts only for the member that it names.
 Invariant: a member that the cluster calls alive is not down merely because it is slow or the caller cannot reach it.
 """
@@ -11,18 +12,20 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Sequence
-from contextlib import suppress
+from contextlib import aclosing, suppress
 from dataclasses import dataclass
-from typing import TypedDict, TypeGuard
+from typing import TypedDict, TypeGuard, TypeVar
 from urllib.parse import quote
 
 from kvstore.base import documents
+from kvstore.base.verdict import TOO_SLOW
 from kvstore.cli.failure import ACCESS_HINTS, CommandFailed
-from kvstore.cli.rest import NotReached, Rest
+from kvstore.cli.rest import NotReached, Rest, describe
 
 RELAY_SECONDS = 0.3  # head start of the relayed request
 UP, SLOW, UNASKED, DOWN = "up", "slow", "alive", "down"
 
+T = TypeVar("T")
 _Answer = documents.Status | CommandFailed | NotReached
 
 
@@ -59,7 +62,7 @@ class Reached:
         """The member's GET /v1/shards, or None if it is not available."""
         if self.status:
             try:
-                return await rest.get_from(self.url, f"/v1/shards{self.query}", list[documents.Shard])
+                return await _report(rest, self.member, self.url, f"/v1/shards{self.query}", list[documents.Shard])
             except (CommandFailed, NotReached) as error:
                 self.why = str(error)
         return None
@@ -83,9 +86,9 @@ async def reach(rest: Rest, entry: str, members: Sequence[Contact]) -> list[Reac
     """Ask these members, which the endpoint `entry` listed. An empty `entry` relays nothing."""
     asked: dict[str, asyncio.Task[_Answer]] = {}  # by URL, shared by the members
 
-    def ask(url: str, query: str) -> asyncio.Task[_Answer]:
+    def ask(url: str, query: str, relayed_to: Contact | None = None) -> asyncio.Task[_Answer]:
         if url + query not in asked:
-            asked[url + query] = asyncio.create_task(_status(rest, url, query))
+            asked[url + query] = asyncio.create_task(_status(rest, url, query, relayed_to))
         return asked[url + query]
 
     async def find(member: Contact) -> Reached:
@@ -96,7 +99,7 @@ async def reach(rest: Rest, entry: str, members: Sequence[Contact]) -> list[Reac
                 return Reached(member, why=str(answer))
             return Reached(member, UP, answer, url=direct)
         query = f"?member={quote(member['name'], safe='')}"
-        relayed = ask(entry, query)
+        relayed = ask(entry, query, member)
         await asyncio.wait([relayed], timeout=RELAY_SECONDS)
         ways = {relayed: (entry, query)}
         if not (relayed.done() and _is_from(relayed.result(), member)):
@@ -130,14 +133,14 @@ async def _members(rest: Rest) -> tuple[str, Sequence[Contact]]:
     """The first endpoint that lists the members, and its list. If none can, the endpoints stand in for them."""
     refusals: list[CommandFailed] = []
     errors: list[BaseException] = []
-    for endpoint in rest.endpoints:
-        try:
-            if members := await rest.get_from(endpoint, "/v1/members", list[documents.Member]):
-                return endpoint, members
-        except CommandFailed as failed:
-            refusals.append(failed)
-        except NotReached as error:
-            errors.append(error.__cause__ or error)
+    async with aclosing(rest.outcomes("/v1/members", list[documents.Member])) as outcomes:
+        async for endpoint, outcome in outcomes:
+            if isinstance(outcome, CommandFailed):
+                refusals.append(outcome)
+            elif isinstance(outcome, NotReached):
+                errors.append(outcome.__cause__ or outcome)
+            elif outcome:
+                return endpoint, outcome
     if len(errors) == len(rest.endpoints):
         raise rest.unreachable(errors)
     if refusals and (refusals[0].code in ACCESS_HINTS or all(one.code == "BAD_RESPONSE" for one in refusals)):
@@ -147,11 +150,20 @@ async def _members(rest: Rest) -> tuple[str, Sequence[Contact]]:
     ]
 
 
-async def _status(rest: Rest, url: str, query: str) -> _Answer:
+async def _status(rest: Rest, url: str, query: str, relayed_to: Contact | None = None) -> _Answer:
     try:
-        return await rest.get_from(url, f"/v1/status{query}", documents.Status)
+        return await _report(rest, relayed_to, url, f"/v1/status{query}", documents.Status)
     except (CommandFailed, NotReached) as error:
         return error
+
+
+async def _report(rest: Rest, member: Contact | None, url: str, path: str, kind: type[T]) -> T:
+    """Like `Rest.get_from`, for an answer that `member` has to give."""
+    try:
+        async with rest.freezes.waiting_for(rest.url(member["address"]) if member else url):
+            return await rest.get_from(url, path, kind)
+    except TimeoutError as error:
+        raise NotReached(describe(error)) from error
 
 
 def _id_of(member: Contact) -> str | None:
@@ -176,5 +188,5 @@ def _not_reached(member: Contact, relayed: object, direct: object) -> Reached:
         if relayed.code != "UNAVAILABLE":
             return Reached(member, UNASKED, why=f"{why}, and relaying failed ({relayed})")
     if isinstance(getattr(relayed, "__cause__", None), TimeoutError) or str(relayed).endswith(": TimeoutError"):
-        return Reached(member, SLOW, why="it did not answer in time")
+        return Reached(member, SLOW, why=TOO_SLOW)
     return Reached(member, DOWN, why=str(relayed) if isinstance(relayed, Exception) else why)

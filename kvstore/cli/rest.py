@@ -2,6 +2,7 @@
 
 Invariant: a mutating request moves to the next endpoint only if it could not connect or got a definite UNAVAILABLE, so
            it never takes effect twice.
+Invariant: a report waits for a slow node, but not for a frozen one (`Report`).
 Invariant: every HTTP session of kvctl comes from `Rest.session`, and every URL of a discovered node from `Rest.url`.
 """
 
@@ -9,7 +10,8 @@ from __future__ import annotations
 
 import asyncio
 import re
-from collections.abc import Sequence
+from collections.abc import AsyncGenerator, Sequence
+from contextlib import aclosing
 from types import TracebackType
 from typing import Any, Self, TypeVar, overload
 
@@ -17,9 +19,10 @@ import aiohttp
 import msgspec
 
 from kvstore.base import documents
+from kvstore.base.tasks import Tasks
 from kvstore.cli import failure
 from kvstore.cli.failure import CommandFailed
-from kvstore.cli.freeze_watch import PROBE_SECONDS, FreezeWatch
+from kvstore.cli.freeze_watch import FOR_REPORTS, PROBE_SECONDS, FreezeWatch
 from kvstore.client.connection import disconnect_hint
 from kvstore.client.credentials import Credentials, tls_problem
 from kvstore.client.network.tcp import ClosingConnector
@@ -27,10 +30,14 @@ from kvstore.client.network.tcp import ClosingConnector
 T = TypeVar("T")
 
 CONNECT_SECONDS = 2.0  # a dead endpoint must not use up the whole timeout
+HEAD_START_SECONDS = 0.25  # of each endpoint, before a report asks the next as well
 
 
 class NotReached(Exception):
     """The endpoint did not return a complete response."""
+
+
+Failure = CommandFailed | NotReached
 
 
 class Rest:
@@ -132,18 +139,31 @@ class Rest:
         """From the first endpoint that answers. Raises CommandFailed."""
         problem: CommandFailed | None = None
         errors: list[BaseException] = []
-        for endpoint in self.endpoints:
-            try:
-                return await self.get_from(endpoint, path, kind)
-            except CommandFailed as failed:
-                if failed.code == "NOT_FOUND":
-                    raise
-                if problem is None or is_unavailable(problem):
-                    problem = failed
-            except NotReached as error:
-                errors.append(error.__cause__ or error)
-                self.try_last(endpoint)
+        async with aclosing(self.outcomes(path, kind)) as outcomes:
+            async for _, outcome in outcomes:
+                if isinstance(outcome, NotReached):
+                    errors.append(outcome.__cause__ or outcome)
+                elif not isinstance(outcome, CommandFailed):
+                    return outcome
+                elif outcome.code == "NOT_FOUND":
+                    raise outcome
+                elif problem is None or is_unavailable(problem):
+                    problem = outcome
         raise problem or self.unreachable(errors)
+
+    async def outcomes(self, path: str, kind: type[T]) -> AsyncGenerator[tuple[str, T | Failure], None]:
+        """Each endpoint with its answer, for as long as the caller wants more."""
+        for endpoint in self.endpoints:
+            yield endpoint, await self._outcome(endpoint, path, kind)
+
+    async def _outcome(self, endpoint: str, path: str, kind: type[T]) -> T | Failure:
+        try:
+            return await self.get_from(endpoint, path, kind)
+        except CommandFailed as failed:
+            return failed
+        except NotReached as error:
+            self.try_last(endpoint)
+            return error
 
     async def get_from(self, endpoint: str, path: str, kind: type[T]) -> T:
         """Raises CommandFailed for a refusal, NotReached when there is no answer."""
@@ -213,6 +233,74 @@ class Rest:
                     exit_code=failure.UNKNOWN,
                 ) from None
         raise problem or self.unreachable(errors)
+
+
+class Report(Rest):
+    """The client of a command that only reports, and that somebody waits for.
+
+    An endpoint that is late gets company: the next is asked as well, and the first answer counts. A request that only
+    one node can answer ends if that node is found frozen, unless the report `is_patient`.
+    """
+
+    def __init__(
+        self, endpoints: tuple[str, ...], *, timeout: float, credentials: Credentials | None = None, is_patient: bool
+    ) -> None:
+        super().__init__(endpoints, timeout=timeout, credentials=credentials)
+        self.freezes = FreezeWatch(FOR_REPORTS)
+        self._overtaken: set[str] = set()
+        self._heard: set[str] = set()
+        self._is_patient = is_patient
+        self._tasks = Tasks()
+
+    async def __aenter__(self) -> Self:
+        if not self._is_patient:
+            self._tasks.spawn(self.watch_for_freezes())
+        return await super().__aenter__()
+
+    async def __aexit__(
+        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
+    ) -> None:
+        await self._tasks.close()
+        await super().__aexit__(kind, error, trace)
+
+    @property
+    def passed_over(self) -> list[str]:
+        """The endpoints that kept a request waiting, and answered nothing, not even a probe."""
+        return [one for one in self._given if one in self._overtaken and one not in self._heard]
+
+    async def _send(self, request: aiohttp.ClientRequest, send: aiohttp.ClientHandlerType) -> aiohttp.ClientResponse:
+        response = await super()._send(request, send)
+        self._heard.add(str(request.url.origin()))
+        return response
+
+    async def outcomes(self, path: str, kind: type[T]) -> AsyncGenerator[tuple[str, T | Failure], None]:
+        unasked, tasks = list(self.endpoints), Tasks()
+        asked: dict[asyncio.Task[T | Failure], str] = {}
+        try:
+            while unasked or asked:
+                if unasked:
+                    endpoint = unasked.pop(0)
+                    asked[tasks.spawn(self._outcome(endpoint, path, kind), awaited=True)] = endpoint
+                seconds = HEAD_START_SECONDS if unasked else None
+                await asyncio.wait(asked, timeout=seconds, return_when=asyncio.FIRST_COMPLETED)
+                for task in [one for one in asked if one.done()]:
+                    for late in list(asked.values())[: list(asked).index(task)]:
+                        self._overtaken.add(late)
+                        self.try_last(late)
+                    endpoint = asked.pop(task)
+                    yield endpoint, task.result()
+        finally:
+            await tasks.close()
+
+    async def find_endpoint(self) -> None:
+        """Put an endpoint that answers first. Raises CommandFailed if there is none."""
+        errors: list[BaseException] = []
+        async with aclosing(self.outcomes("/healthz", object)) as outcomes:
+            async for _, outcome in outcomes:
+                if not isinstance(outcome, NotReached):
+                    return
+                errors.append(outcome.__cause__ or outcome)
+        raise self.unreachable(errors)
 
 
 def is_unavailable(failed: CommandFailed) -> bool:

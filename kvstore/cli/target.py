@@ -12,7 +12,8 @@ import functools
 import math
 import os
 import sys
-from collections.abc import Awaitable, Callable, Coroutine
+from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine
+from contextlib import asynccontextmanager
 from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, TypeVar
@@ -30,7 +31,7 @@ from kvstore.cli.startup import importing, skip_last_collection
 if TYPE_CHECKING:
     import asyncio
 
-    from kvstore.cli.rest import Rest
+    from kvstore.cli.rest import Report, Rest
     from kvstore.client import Client
     from kvstore.client.credentials import Credentials
 
@@ -123,6 +124,17 @@ class Target:
         from kvstore.cli.rest import Rest
 
         return Rest(self.endpoints, timeout=self.timeout or seconds, credentials=self.credentials)
+
+    @asynccontextmanager
+    async def report(self, *, seconds: float = OPERATION_SECONDS) -> AsyncIterator[Report]:
+        """For a command that only reports. With --timeout, even a node that seems frozen gets that long."""
+        from kvstore.cli.rest import Report
+
+        timeout, is_patient = self.timeout or seconds, self.timeout is not None
+        async with Report(self.endpoints, timeout=timeout, credentials=self.credentials, is_patient=is_patient) as rest:
+            yield rest
+        if rest.passed_over and not self.json:
+            note(f"no answer from {', '.join(rest.passed_over)}; another endpoint was asked")
 
 
 def parse_endpoints(text: str) -> tuple[str, ...]:

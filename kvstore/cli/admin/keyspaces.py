@@ -37,7 +37,7 @@ def keyspaces(context: click.Context) -> None:
 
 
 async def _list_keyspaces(target: Target) -> None:
-    async with target.rest() as rest:
+    async with target.report() as rest:
         rows = await rest.get("/v1/keyspaces", list[documents.Keyspace])
         with suppress(CommandFailed):  # a tenant may not read the status
             for name in (await rest.get("/v1/status", documents.Status)).get("incomplete_keyspaces", ()):

@@ -42,7 +42,7 @@ def operators(context: click.Context) -> None:
 
 
 async def _list_operators(target: Target) -> None:
-    async with target.rest() as rest:
+    async with target.report() as rest:
         rows = await rest.get("/v1/operators", list[documents.Operator])
     if target.json:
         print_json(rows)
@@ -131,7 +131,7 @@ async def settings_get(target: Target, name: str | None) -> None:
 
 
 async def _get_settings(target: Target, name: str | None) -> None:
-    async with target.rest() as rest:
+    async with target.report() as rest:
         content = await rest.get("/v1/settings", documents.Settings)
     rows = content["settings"]
     if name is not None:
@@ -309,7 +309,7 @@ async def can_stop(target: Target, name: str, host: bool, wait_max: float) -> No
     one host at a time.
     """
     until = time.monotonic() + wait_max
-    async with target.rest(seconds=CHANGE_SECONDS) as rest:
+    async with target.report(seconds=CHANGE_SECONDS) as rest:
         while True:
             try:
                 progress = await rest.get(f"{path_of(name, host=host)}/drain", documents.Drain)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import sys
 from collections.abc import AsyncIterator
-from contextlib import asynccontextmanager
+from contextlib import AbstractAsyncContextManager, asynccontextmanager
 
 import click
 
@@ -15,7 +15,7 @@ from kvstore.cli.durations import parse_seconds
 from kvstore.cli.failure import CommandFailed
 from kvstore.cli.render import duration_text, print_json
 from kvstore.cli.rest import Rest
-from kvstore.cli.target import OPERATION_SECONDS, Target, kvctl_command, run, target_of, target_options
+from kvstore.cli.target import Target, kvctl_command, run, target_of, target_options
 
 CORRECT_SECONDS = 45.0  # the node waits for the shards before and after the change
 
@@ -38,10 +38,10 @@ def time(context: click.Context) -> None:
 
 
 @asynccontextmanager
-async def _asking(target: Target, seconds: float = OPERATION_SECONDS) -> AsyncIterator[Rest]:
+async def _asking(client: AbstractAsyncContextManager[Rest]) -> AsyncIterator[Rest]:
     """An older node does not know the paths at all."""
     try:
-        async with target.rest(seconds=seconds) as rest:
+        async with client as rest:
             yield rest
     except CommandFailed as failed:
         if failed.code != "NOT_FOUND":
@@ -51,7 +51,7 @@ async def _asking(target: Target, seconds: float = OPERATION_SECONDS) -> AsyncIt
 
 
 async def _show(target: Target) -> None:
-    async with _asking(target) as rest:
+    async with _asking(target.report()) as rest:
         state = await rest.get("/v1/time", documents.StoreTime)
     _print(target, state)
     if not state["right"]:
@@ -73,7 +73,7 @@ async def correct(target: Target, offset: int | None) -> None:
     every shard follows the clocks, and changes nothing if they already do.
     """
     query = "" if offset is None else f"?offset_ms={offset * 1_000}"
-    async with _asking(target, CORRECT_SECONDS) as rest:
+    async with _asking(target.rest(seconds=CORRECT_SECONDS)) as rest:
         _print(target, await rest.change("POST", f"/v1/time/correct{query}", kind=documents.StoreTime))
 
 

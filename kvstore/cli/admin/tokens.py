@@ -106,7 +106,7 @@ async def create(
 @kvctl_command
 async def list_command(target: Target) -> None:
     """List the credentials, without their tokens."""
-    async with target.rest() as rest:
+    async with target.report() as rest:
         rows = await rest.get("/v1/tokens", list[documents.Credential])
     if target.json:
         print_json(rows)
@@ -206,7 +206,7 @@ def _time_text(unix_ms: int | None) -> str:
 @kvctl_command
 async def whoami(target: Target) -> None:
     """Show your name, role and grants."""
-    async with target.rest() as rest:
+    async with target.report() as rest:
         try:
             identity = await rest.get("/v1/whoami", documents.Caller)
         except CommandFailed as failed:
