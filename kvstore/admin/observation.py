@@ -59,11 +59,16 @@ class Poll(Generic[_Answer]):
         self._task: asyncio.Task[None] | None = None
         self._ended_at = 0.0
 
+    @property
+    def age_seconds(self) -> float:
+        """Of the latest outcome."""
+        return asyncio.get_running_loop().time() - self._ended_at
+
     async def refresh(self, fetch: Callable[[], Awaitable[_Answer]], *, seconds: float) -> bool:
         """Start `fetch`, which must end by itself, unless one is running. Returns whether it ended within `seconds`."""
         loop = asyncio.get_running_loop()
         if self._task is None or self._task.done():
-            if loop.time() - self._ended_at > KEPT_SECONDS:
+            if self.age_seconds > KEPT_SECONDS:
                 self.answer = self.error = None
             self._task = loop.create_task(self._run(fetch), name="poll")
         task = self._task
@@ -257,6 +262,7 @@ class Observation:
             "bounds": list(metrics.commit_seconds.bounds),
             "failed": [one.group for one in self._host.core.replicas.values() if one.failed][:LISTED_MAX],
             "damaged": [one.group for one in self._host.core.replicas.values() if one.healing.damaged][:LISTED_MAX],
+            "astray": self._host.following.shards_astray(),
             "disk_full": environment.disk_full,
             "disk_slow": environment.health.record.is_stalled,
             "health": state_of(environment.health.record),

@@ -405,7 +405,12 @@ def standby_of(
     return Standby(
         absent=frozenset({*down, *failing, *pulses.keys() - answers.keys()}),
         unusable={
-            node: {*pulse.get("failed", ()), *pulse.get("damaged", ()), *lagging.get(node, ())}
+            node: {
+                *pulse.get("failed", ()),
+                *pulse.get("damaged", ()),
+                *pulse.get("astray", ()),
+                *lagging.get(node, ()),
+            }
             for node, pulse in answers.items()
         },
         unheard={node: set(pulse.get("unheard", ())) for node, pulse in answers.items()},

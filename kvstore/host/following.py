@@ -20,6 +20,7 @@ from dataclasses import dataclass, field
 
 from kvstore.base.documents.status import Pace, Peer
 from kvstore.base.shards import ReplicaRole
+from kvstore.replica.condition import Condition
 from kvstore.replica.environment import Environment
 from kvstore.replica.replica import Replica
 from raft import NO_REPLICA, ProgressState
@@ -71,6 +72,16 @@ class Following:
         now_ms = self._environment.clock.boot_ms()
         overdue = [member for member, deadline_ms in marks.deadlines_ms.items() if deadline_ms <= now_ms]
         return {member: pace for member, pace in _out_of_step(replica, marks).items() if member in overdue}
+
+    def shards_astray(self) -> list[int]:
+        """Those whose local replica does not follow, by its own account."""
+        return [
+            group
+            for group, replica in self._replicas.items()
+            if replica.condition is not Condition.SOUND
+            or replica.healing.damaged
+            or replica.replica_id in self.astray(replica)
+        ]
 
     def peers(self, leader: Replica, astray: Mapping[int, Pace]) -> list[Peer]:
         return [

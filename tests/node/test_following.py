@@ -1,6 +1,7 @@
 """The verdict on the records of real nodes: it names any replica that does not follow, and nothing else."""
 
 import asyncio
+from collections import deque
 
 import pytest
 
@@ -20,6 +21,25 @@ def verdict_of(cluster):
 def astray(cluster):
     reasons = verdict_of(cluster)["reasons"]
     return [(one["nodes"], one["shards"]) for one in reasons if one["kind"] == "not_following"]
+
+
+async def needed_by(cluster, name, shards):
+    progress = await cluster.nodes[name].admin.placement.drain_progress(name)
+    return (progress["can_stop"], progress["needed_by"]) == (not shards, shards)
+
+
+async def test_no_node_may_stop_on_account_of_a_replica_that_stores_entries_but_applies_none(monkeypatch):
+    monkeypatch.setattr("kvstore.host.following.PATIENCE_MS", 500)
+    async with LocalCluster(nodes=3, **QUICK) as cluster, cluster.client() as kv:
+        await replicated(cluster)
+        await cluster.nodes["n1"].admin.placement.set_settings({"rebalance": False})
+        leader = await cluster.leader()
+        await until(lambda: needed_by(cluster, leader, []))
+        victim = next(name for name in cluster.nodes if name != leader)
+        cluster.nodes[victim].host.core.replicas[2].committed = deque(maxlen=0)
+        await kv.put("k", "v")
+        await until(lambda: astray(cluster) == [([victim], [2])])
+        assert await needed_by(cluster, leader, [2])
 
 
 @pytest.mark.parametrize(
@@ -43,6 +63,7 @@ async def test_a_replica_that_loses_messages_is_named_until_it_follows_again(mon
             patch.setattr(RawNode, "step", lossy)
             await kv.put("k", "one entry is enough")
             await until(lambda: astray(cluster) == [([victim], [2])])
+            await until(lambda: needed_by(cluster, leader, [2]))
         await until(lambda: verdict_of(cluster)["state"] == "healthy")
 
 

@@ -6,6 +6,7 @@ from typing import NotRequired, TypedDict
 from kvstore.base.documents.keyspaces import KeyspaceLoad
 from kvstore.base.documents.placement import Operator
 from kvstore.base.documents.status import DiskSummary, HealthState
+from kvstore.base.documents.verdict import Verdict
 
 
 class Pulse(TypedDict, total=False):
@@ -37,6 +38,7 @@ class Pulse(TypedDict, total=False):
     defragmenting: bool
     replacing: list[str]
     disk: DiskSummary
+    astray: list[int]  # since 0.6: all shards whose replica there does not follow
     slow: bool  # set by the requester: the answer is late, and the other fields are from an earlier one
 
 
@@ -114,6 +116,19 @@ class ShardMap(TypedDict):
     shards: list[MapRow]
 
 
+class Standing(TypedDict):
+    text: str  # a node's state, in a word or two
+    level: str  # good, info, warning or bad
+    up: bool
+
+
+class Notice(TypedDict):
+    level: str
+    text: str
+    subject: str  # where the page has more: node, shards, keyspaces, or ""
+    node: str
+
+
 class NodeRow(TypedDict):
     name: str
     node_id: NotRequired[str]  # since 0.5
@@ -144,6 +159,7 @@ class NodeRow(TypedDict):
     stall_p99_ms: float | None
     failed: list[int]  # shards
     damaged: list[int]
+    standing: NotRequired[Standing]  # since 0.6
 
 
 class Beat(ChartPoint):
@@ -159,3 +175,6 @@ class Beat(ChartPoint):
     keyspaces: NotRequired[list[KeyspaceLoad]]  # since 0.4: the heaviest, in that order
     operators: list[Operator]
     events: list[Event]
+    verdict: NotRequired[Verdict]  # this and the following: since 0.6. Absent until the first has been gathered
+    troubles: NotRequired[list[tuple[int, int]]]  # (shard, its worst trouble in the verdict)
+    notices: NotRequired[list[Notice]]
