@@ -66,6 +66,7 @@ nav:
       - operations.md
       - kubernetes.md
       - security.md
+      - verdict.md
       - dashboard.md
       - placement.md
       - upgrades.md

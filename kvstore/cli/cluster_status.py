@@ -5,14 +5,12 @@ Invariant: if two nodes claim to lead a shard, the higher term wins.
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Sequence
+from collections.abc import Sequence
 from dataclasses import dataclass
 
 from kvstore.base import documents
-from kvstore.base.damage_text import unrepaired_shards
 
 ID_DIGITS = 8  # of a node's id, as the log shows them
-LAG_ENTRIES = 1_000  # well above the normal lag of a busy follower
 
 
 @dataclass(frozen=True, slots=True)
@@ -41,52 +39,6 @@ class NodeView:
 
 def node_view(status: documents.Status, *, address: str) -> NodeView:
     return NodeView(status["name"], address, up=True, version=status["version"], status=status)
-
-
-def awaits_repair(status: documents.Status) -> bool:
-    """Whether a replica has stopped, does not vote or is damaged. Its shard may not survive another restart."""
-    is_ailing = any(replica["problem"] or replica["damaged"] for replica in status["shards"])
-    return is_ailing or bool(unrepaired_shards(status.get("disk")))
-
-
-def is_beyond_budget(status: documents.Status) -> bool:
-    return "memory" in status and 0 < status["memory"]["budget_bytes"] < (status["memory"]["used_bytes"] or 0)
-
-
-def lagging(statuses: Sequence[documents.Status]) -> list[str]:
-    """The nodes with a voter that has applied much less than another. A learner is expected to be behind."""
-    newest: dict[int, int] = {}
-    for status in statuses:
-        for replica in status["shards"]:
-            newest[replica["id"]] = max(newest.get(replica["id"], 0), replica["applied"])
-    return [
-        status["name"]
-        for status in statuses
-        if any(
-            one["role"] != "learner" and newest[one["id"]] - one["applied"] > LAG_ENTRIES for one in status["shards"]
-        )
-    ]
-
-
-def incomplete_keyspaces(statuses: Iterable[documents.Status]) -> list[str]:
-    """The keyspaces that every node reports as incomplete. One node's routes may only be late."""
-    reports = [set(status["incomplete_keyspaces"]) for status in statuses if "incomplete_keyspaces" in status]
-    return sorted(set.intersection(*reports)) if reports else []
-
-
-def reasons_of(node: documents.Status | documents.NodeRow) -> dict[str, str]:
-    """The texts of a node's health record, by kind."""
-    health = node.get("health")
-    return {one["kind"]: one["text"] for one in health.get("reasons", ())} if health else {}
-
-
-def titled(name: str, host: str | None) -> str:
-    return f"{name} on host {host}" if host else name
-
-
-def is_replacing(node_id: str | None, statuses: Iterable[documents.Status]) -> bool:
-    """Whether the member runs but does not answer, because it waits to replace its lost data directory."""
-    return any(node_id in status.get("replacing", ()) for status in statuses)
 
 
 @dataclass(frozen=True, slots=True)

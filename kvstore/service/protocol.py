@@ -360,8 +360,8 @@ class Admin(Protocol):
     async def operators(self) -> list[documents.Operator]:
         """Running and recently finished operators, newest first."""
 
-    async def member_report(self, name: str, path: str) -> Any:
-        """The member's own answer to GET /v1/status, /v1/shards or /metrics."""
+    async def member_report(self, name: str, path: str, address: str = "") -> Any:
+        """The member's own answer to GET /v1/status, /v1/shards or /metrics. `address` must be from `members`."""
 
     async def defragment(self, name: str) -> documents.Defrag: ...
     async def join(self, *, name: str, node_id: str, address: str, labels: dict[str, str]) -> documents.Joined: ...

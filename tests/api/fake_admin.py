@@ -269,7 +269,7 @@ class FakeAdmin:
         self.require_member(name)
         return {"node": name, "released_bytes": 4096, "file_bytes": 8192, "seconds": 0.1}
 
-    async def member_report(self, name: str, path: str) -> Any:
+    async def member_report(self, name: str, path: str, address: str = "") -> Any:
         self.require_member(name)
         return {"/v1/status": self.status(), "/v1/shards": self.shards(), "/metrics": ""}[path]
 

@@ -8,12 +8,17 @@ from __future__ import annotations
 import random
 from typing import Any
 
+from msgspec.structs import replace
+
 from kvstore.admin.event_log import Kind, Level
 from kvstore.base.documents import Event
+from kvstore.base.errors import Unavailable
 from kvstore.base.limits import Limits
 from kvstore.base.shards import Route
+from kvstore.base.verdict import Absent, Routed, judge
 from tests.api.fake_admin import FakeAdmin
 from tests.api.fake_router import FakeRouter
+from tests.cli.sample_documents import replica, status
 
 BOUNDS = [0.0001, 0.00025, 0.0005, 0.001, 0.0025, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 5.0, 10.0]
 WORDS = (
@@ -44,6 +49,8 @@ class SampleCluster:
         self.states: dict[str, str] = {}
         self.clocks: dict[str, int] = {}  # ms ahead
         self.disks: dict[str, dict[str, Any]] = {}  # in the format of DiskReport.summary
+        self.behind: set[str] = set()  # nodes that follow no leader of a user's shard
+        self.keyspaces = {"default": 1}
         self.version = 1
         self.looks = 0
         self.totals = dict.fromkeys(self.names, (0, 0))
@@ -102,6 +109,13 @@ class SampleCluster:
                 Kind.LEADERLESS, Level.BAD, f"{len(led)} shards have no leader; the last was {name}", shards=led
             )
 
+    def divide_into_keyspaces(self) -> None:
+        """Make each shard a keyspace."""
+        numbered = list(enumerate(self.routes, 1))
+        self.keyspaces = {"default" if number == 1 else f"shop{number}": number for number, _ in numbered}
+        self.routes = [replace(route, keyspace=number, start=b"", end=b"") for number, route in numbered]
+        self.version += 1
+
     def _without(self, route: Route, name: str, *, heal: bool) -> Route:
         on = [one for one, _, _ in route.replicas]
         if route.leader != name:
@@ -126,6 +140,29 @@ class SampleCluster:
             }
             for number, name in enumerate(self.names)
         ]
+
+    def status(self, name: str) -> dict[str, Any]:
+        """The meta group is on every node, and the first that is up leads it."""
+        meta_leader = next(one for one in self.names if one not in self.down)
+        held = [self._replica(name, 1, meta_leader, self.names)]
+        placed = [(route, [one for one, _, _ in route.replicas]) for route in self.routes]
+        held += [self._replica(name, route.id, route.leader, voters) for route, voters in placed if name in voters]
+        fields: dict[str, Any] = {}
+        if disk := self.disks.get(name):
+            fields["disk"] = disk | {"findings": [{"detail": ""} | one for one in disk["findings"]]}
+        return status(*held, name=name, node_id=name, **fields)
+
+    def _replica(self, name: str, shard: int, leader: str | None, voters: list[str]) -> dict[str, Any]:
+        if name != leader:
+            return replica(shard, leader=leader, following=leader is not None)
+        paces = {one: "behind" if one in self.behind and shard != 1 else "following" for one in voters if one != name}
+        peers = [{"node": one, "replica_id": 1, "voter": True, "pace": pace} for one, pace in paces.items()]
+        return replica(shard, leader=leader, following=True, role="leader", peers=peers)
+
+    def verdict(self) -> dict[str, Any]:
+        routes = {route.id: Routed(route.leader, [one for one, _, _ in route.replicas]) for route in self.routes}
+        statuses = [self.status(name) for name in self.names if name not in self.down]
+        return judge(statuses, [Absent(name) for name in self.down], routes)
 
     def pulses(self) -> dict[str, dict[str, Any] | None]:
         self.looks += 1
@@ -191,7 +228,7 @@ class SampleRouter(FakeRouter):
         self.cluster = cluster
 
     def routes(self) -> tuple[int, dict[str, int], list[Route]]:
-        return self.cluster.version, {"default": 1}, self.cluster.routes
+        return self.cluster.version, self.cluster.keyspaces, self.cluster.routes
 
 
 class SampleAdmin(FakeAdmin):
@@ -208,6 +245,14 @@ class SampleAdmin(FakeAdmin):
 
     async def members(self, *, seconds: float | None = None) -> list[dict[str, Any]]:
         return self.cluster.members()
+
+    def status(self) -> dict[str, Any]:
+        return self.cluster.status("n1")
+
+    async def member_report(self, name: str, path: str, address: str = "") -> Any:
+        if name in self.cluster.down:
+            raise Unavailable(f"no answer from {address_of(name)}")
+        return self.cluster.status(name)
 
 
 def address_of(name: str) -> str:

@@ -195,7 +195,7 @@ async def test_disk_damage_and_its_repair(look: Looker) -> None:
 async def test_it_loads_and_shows_the_cluster(look: Looker, serve: Sites) -> None:
     site: Site = await serve(nodes=5, shards=40)
     page = await look.open(site.url)
-    await says(page, "#verdict", "Healthy: 5 nodes alive, all 40 shards have a leader")
+    await says(page, "#verdict", "5 nodes, 41 shards, healthy")
     await says(page, "#link", "live")
     assert await page.locator("#nodes tbody tr").count() == 5
     assert await page.locator("#operators li").count() == 5
@@ -226,7 +226,7 @@ async def test_each_archive_has_a_line(look: Looker, serve: Sites) -> None:
 
     site: Site = await serve(nodes=3, shards=2)
     site.admin.archives.rows = [
-        archive("s3://backups/kvstore", 12, 3),
+        archive("s3://backups/kv", 12, 3),
         archive("/<b>old</b>", 7_200, 301, 5),
         archive("/new", 4, has_cut=False),
         archive("/deleted-keyspaces"),
@@ -234,12 +234,46 @@ async def test_each_archive_has_a_line(look: Looker, serve: Sites) -> None:
     page = await look.open(site.url)
     await says(page, "#archives", "current")
     assert await page.locator("#archives p").all_text_contents() == [
-        "current Archive s3://backups/kvstore: the newest cut of k0 is 12s old, the oldest of 2 keyspaces.",
-        "behind Archive /<b>old</b>: the newest cut of k0 is 2h old; 2 keyspaces are behind.",
-        "starting Archive /new: k0 has had no cut for 4s.",
+        "current Continuous backup to s3://backups/kv: the newest cut of k0 is 12s old, the oldest of 2 keyspaces.",
+        "behind Continuous backup to /<b>old</b>: the newest cut of k0 is 2h old; 2 keyspaces are behind.",
+        "starting Continuous backup to /new: k0 has had no cut for 4s.",
     ]
     site.admin.archives.rows = []
-    await page.wait_for_function("() => !document.querySelector('#archives p')")
+    await says(page, "#archives", "No continuous backup runs")
+
+
+async def test_a_replica_that_does_not_follow_is_shown_in_the_words_of_the_verdict(look: Looker, serve: Sites) -> None:
+    site: Site = await serve(nodes=3, shards=9)
+    site.cluster.behind.add("n2")
+    verdict = site.cluster.verdict()
+    page = await look.open(site.url)
+    await says(page, "#verdict strong", "3 nodes, 10 shards, degraded")
+    assert await page.locator("#verdict .pill").all_text_contents() == [one["text"] for one in verdict["reasons"]]
+    assert await page.locator("#nodes .pill").all_text_contents() == ["alive", "not following", "alive"]
+    await page.locator("#verdict .pill").click()
+    await says(page, "#list", "a replica does not follow")
+    assert await page.locator("#list tbody tr").count() == len(verdict["reasons"][0]["shards"])
+
+
+@pytest.mark.parametrize("theme", ["light", "dark"])
+async def test_the_first_screen_with_fifty_keyspaces(look: Looker, serve: Sites, theme: str) -> None:
+    """It has the nodes and the backup's state, and no node's colour is between red and yellow."""
+    site: Site = await serve(nodes=5, shards=50)
+    site.cluster.divide_into_keyspaces()
+    page = await look.open(site.url, theme=theme)
+    await says(page, "#ribbons", "shop50")
+    await says(page, "#archives", "No continuous backup runs")
+    for part in ("#archives", "#nodes"):
+        box = await page.locator(part).bounding_box()
+        assert box["y"] + box["height"] <= DESK["height"]
+    site.cluster.names += [f"n{number}" for number in range(6, 40)]
+    site.cluster.down.update(site.cluster.names[5:])
+    await says(page, "#nodes", "n39")
+    tints = await page.locator("#nodes .name i").evaluate_all(
+        "all => all.map(i => getComputedStyle(i).backgroundColor)"
+    )
+    assert len(tints) == 39
+    assert all(140 <= float(tint.rstrip(")").split()[-1]) <= 325 for tint in tints), tints
 
 
 async def test_the_update_intervals_add_up_to_less_than_the_promised_delay() -> None:
@@ -249,12 +283,12 @@ async def test_the_update_intervals_add_up_to_less_than_the_promised_delay() -> 
 async def test_a_dead_leader_is_shown(look: Looker, serve: Sites) -> None:
     site: Site = await serve(nodes=5, shards=40)
     page = await look.open(site.url)
-    await says(page, "#verdict", "Healthy")
+    await says(page, "#verdict", "shards, healthy")
     site.cluster.kill("n3")
-    await says(page, "#verdict .pill.bad", "n3: unreachable")
+    await says(page, "#verdict .pill.bad", "not answering: n3")
     await says(page, "#nodes tr.gone", "n3")
     await says(page, "#events", "after n3")
-    await says(page, "#verdict", "shards with a replica down")
+    await says(page, "#verdict", "n3 does not follow in")
 
 
 async def test_a_killed_node_of_a_real_cluster_is_shown(look: Looker) -> None:
@@ -264,9 +298,9 @@ async def test_a_killed_node_of_a_real_cluster_is_shown(look: Looker) -> None:
         leader = await cluster.leader()
         watcher = next(name for name in cluster.nodes if name != leader)
         page = await look.open(f"http://{cluster.address(watcher)}")
-        await says(page, "#verdict", "Healthy: 3 nodes alive")
+        await says(page, "#verdict", "3 nodes, 2 shards, healthy")
         await cluster.kill(leader)
-        await says(page, "#verdict", f"{leader}: ")
+        await says(page, "#verdict", f"not answering: {leader}")
         await says(page, "#nodes tr.gone", leader)
         await kv.put(b"k", b"w")
 
@@ -290,7 +324,7 @@ async def test_rates_and_leaders_end_with_the_majority(look: Looker) -> None:
         assert await writes.inner_text() == "0"
         await page.route("**/v1/keyspaces", lambda route: route.fulfill(json=[]))  # a 503 would reach the console
         await page.keyboard.press("1")
-        await says(page, "#verdict", "The store is unavailable")
+        await says(page, "#verdict", "shards, unavailable")
         assert await page.locator("#nodes td[data-label=Leaders]").all_inner_texts() == ["0", "0", "0"]
         await page.close()
 
@@ -311,9 +345,9 @@ async def test_keyspace_rates_that_cannot_be_refreshed_are_not_shown(look: Looke
 async def test_a_shard_without_a_leader_is_the_first_thing_said(look: Looker, serve: Sites) -> None:
     site: Site = await serve(nodes=5, shards=40)
     page = await look.open(site.url)
-    await says(page, "#verdict", "Healthy")
+    await says(page, "#verdict", "shards, healthy")
     site.cluster.kill("n3", heal=False)
-    await says(page, "#verdict", "Part of the store is unavailable")
+    await says(page, "#verdict", "shards, unavailable")
     await says(page, "#said", "have no leader")
     await page.locator("#verdict .pill", has_text="without a leader").click()
     await says(page, "#list .pill.bad", "no leader")
@@ -325,9 +359,9 @@ async def test_the_one_clock_that_is_off_is_named_even_if_it_is_that_of_the_node
 ) -> None:
     site: Site = await serve(nodes=5, shards=12)
     page = await look.open(site.url)
-    await says(page, "#verdict", "Healthy")
+    await says(page, "#verdict", "shards, healthy")
     site.cluster.clocks.update(dict.fromkeys(("n2", "n3", "n4", "n5"), -WARN.clock_ms - 50))
-    await says(page, "#verdict .pill", "n1: clock ahead by 1s")
+    await says(page, "#verdict .pill", "n1: clock ahead by 1.")
     assert await page.locator("#verdict .pill").count() == 1
 
 
@@ -372,7 +406,7 @@ async def test_a_phone_scrolls_one_way_only(look: Looker, serve: Sites, shards: 
     site: Site = await serve(nodes=5, shards=shards, writes=True)
     site.put(b"a" * 400, b"v" * 5_000)
     page = await look.open(site.url, size=PHONE)
-    await says(page, "#verdict", "Healthy")
+    await says(page, "#verdict", "shards, healthy")
     site.cluster.kill("n2")
     await says(page, "#verdict", "n2")
     for view, ready in (("overview", "#nodes tr"), ("shards", "#list tr"), ("keys", "#found button")):
@@ -393,7 +427,7 @@ async def test_a_phone_scrolls_one_way_only(look: Looker, serve: Sites, shards: 
 async def test_it_is_used_by_keys_alone(look: Looker, serve: Sites) -> None:
     site: Site = await serve(nodes=3, shards=12)
     page = await look.open(site.url)
-    await says(page, "#verdict", "Healthy")
+    await says(page, "#verdict", "shards, healthy")
     seen: list[list[str]] = []
     while not seen or (seen[-1][0] != "operators" and len(seen) < 80):
         await page.keyboard.press("Tab")
@@ -440,10 +474,10 @@ async def test_light_and_dark_are_readable(look: Looker, serve: Sites, theme: st
     site: Site = await serve(nodes=5, shards=40)
     site.put(b"k", b"v")
     page = await look.open(site.url, theme=theme)
-    await says(page, "#verdict", "Healthy")
+    await says(page, "#verdict", "shards, healthy")
     site.cluster.draining.add("n4")
     site.cluster.kill("n2", heal=False)
-    await says(page, "#verdict", "n4: draining")
+    await says(page, "#nodes .pill.info", "draining")
     ground = await page.evaluate("getComputedStyle(document.body).backgroundColor")
     assert (ground == "rgb(14, 17, 22)") == (theme == "dark")
     for view, ready in (("overview", "#nodes tr"), ("shards", "#list tr"), ("keys", "#found button")):
@@ -460,14 +494,14 @@ async def test_light_and_dark_are_readable(look: Looker, serve: Sites, theme: st
 async def test_a_lost_connection_is_said_and_mended(look: Looker, serve: Sites) -> None:
     site: Site = await serve(nodes=3, shards=12)
     page = await look.open(site.url)
-    await says(page, "#verdict", "Healthy")
+    await says(page, "#verdict", "shards, healthy")
     await site.stop()
     await says(page, "#lost", "No connection to n1 since")
     await says(page, "#lost a", "open n2")
     await says(page, "#verdict", "status unknown")
     await site.start()
     await page.locator("#lost").wait_for(state="hidden")
-    await says(page, "#verdict", "Healthy")
+    await says(page, "#verdict", "shards, healthy")
     # The browser logs each failed connection attempt. No other console output is allowed.
     assert all("ERR_CONNECTION_REFUSED" in one or "ERR_" in one for one in look.complaints), look.complaints
     look.complaints.clear()
@@ -592,7 +626,7 @@ async def test_a_monitor_logs_in_and_out(look: Looker, serve: Sites, tmp_path: P
         await log_in(page, token)
         await says(page, "#login-problem", problem)
     await log_in(page, f" {TOKEN} ")
-    await says(page, "#verdict", "Healthy")
+    await says(page, "#verdict", "shards, healthy")
     await page.reload()
     await says(page, "#principal", "<b>shop (monitor)")
     await page.click("nav >> text=Keys")

@@ -25,6 +25,7 @@ def observe(cluster: SampleCluster, **changed: Any) -> Observed:
     greeting = {"node": "n1", "cluster": "c0ffee", "version": "0.5.0", "writes": False, "at_ms": 0}
     send(feed, "hello", greeting | {"events": cluster.events, "series": []})
     send(feed, "map", MapMaker().make(router.routing()))
+    verdict = cluster.verdict()
     for _ in range(2):
         pulses, census = cluster.pulses(), cluster.census()
         rates = {name: meter.take(name, pulse) for name, pulse in pulses.items()}
@@ -40,6 +41,7 @@ def observe(cluster: SampleCluster, **changed: Any) -> Observed:
             "operators": census["operators"],
             "keyspaces": [],
             "events": [],
+            "verdict": verdict,
         }
         send(feed, "beat", beat | changed)
     return feed.observed

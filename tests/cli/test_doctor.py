@@ -14,12 +14,13 @@ import msgspec
 import pytest
 
 from kvstore.admin.health import state_of
+from kvstore.api.dashboard.standing import Trouble
 from kvstore.base.health import Ailment, HealthRecord, Reason
 from kvstore.cli.diagnosis.doctor import diagnose
 from kvstore.cli.diagnosis.doctor_availability import leaders, quorums
 from kvstore.cli.diagnosis.evidence import BAD, REMARK, WARNING
 from kvstore.cli.diagnosis.explain import Explained, histograms, lines_of
-from kvstore.cli.diagnosis.observed import Feed, Trouble
+from kvstore.cli.diagnosis.observed import Feed
 from kvstore.testing.polling import eventually
 from tests.api.fake_admin import OPERATOR
 from tests.api.sample_cluster import SampleCluster, busy
@@ -172,7 +173,7 @@ def test_top_fits_the_terminal(columns: int, rows: int, shards: int) -> None:
     lines = shown(observed, columns=columns, rows=rows)
     assert len(lines) <= rows
     assert max(map(len, lines)) <= columns
-    assert lines[0].startswith(f"● 7 nodes alive, {shards:,} shard")
+    assert lines[0].startswith(f"● 7 nodes, {shards + 1:,} shards, healthy")
     assert lines[0].endswith("kvctl doctor checks the rest")
     assert sum(line.startswith("■ n") for line in lines) >= 4
 
@@ -181,9 +182,10 @@ def test_top_reports_the_worst_first() -> None:
     cluster = SampleCluster(nodes=5, shards=40)
     cluster.kill("n3", heal=False)
     lines = shown(observe(cluster))
-    assert lines[0] == "● some shards are unavailable or a disk is full"
-    assert re.fullmatch(r"  ✗ [0-9]+ shards \(.*\) have no leader, though a majority is up", lines[1])
-    assert lines[2] == "  ✗ node n3 (10.0.0.3:7001) is not responding"
+    assert lines[0] == "● 5 nodes, 41 shards, unavailable"
+    assert [line[4:] for line in lines[1:4]] == [one["text"] for one in cluster.verdict()["reasons"]]
+    assert re.fullmatch(r"  ✗ [0-9]+ shards \(.*\) have no leader, though a majority is up", lines[4])
+    assert lines[5] == "  ✗ node n3 (10.0.0.3:7001) is not responding"
     assert any("✗" in line for line in lines)
     assert next(line for line in lines if line.startswith("■")).split()[1:4] == ["n3", "no", "answer"]
 
@@ -197,7 +199,7 @@ def test_top_names_all_that_wants_a_look_though_every_shard_serves(rows: int) ->
     for name, field, value in (("n3", "used_bytes", 190 << 30), ("n1", "stall_p99_ms", 900.0), ("n2", "version", "9")):
         observed.nodes[name].row = {**observed.nodes[name].row, field: value}
     assert shown(observed, columns=80, rows=rows)[:6] == [
-        "● all shards are available, with warnings",
+        "● 3 nodes, 13 shards, healthy; kvctl doctor checks the rest",
         "  ✗ the clock of n2 is 6.0 s ahead",
         "  ! the disk of n3 is 95% full",
         "  ! the event loop of n1 stalls for 900 ms",
@@ -311,7 +313,7 @@ def test_a_real_cluster_is_well_and_explained(unused: Kvctl) -> None:
 def test_a_real_cluster_in_top(ctl: Kvctl) -> None:
     """Warnings are allowed, because the test does not control this machine's disk usage or load."""
     lines = ctl("top", "--once").stdout.splitlines()
-    assert lines[0].startswith(("● 3 nodes alive", "● all shards are available, with warnings"))
+    assert re.match(r"● 3 nodes, [0-9]+ shards, (healthy|degraded)", lines[0])
     assert sum(line.startswith("■ n") for line in lines) == 3
     document = ctl.json("top", "--once")
     assert [node["name"] for node in document["nodes"]] == ["n1", "n2", "n3"]
@@ -341,6 +343,7 @@ def test_troubles_are_ordered() -> None:
     assert sorted(Trouble) == [
         Trouble.NONE,
         Trouble.LEARNING,
+        Trouble.NOT_FOLLOWING,
         Trouble.REPLICA_DOWN,
         Trouble.NO_QUORUM,
         Trouble.LEADERLESS,

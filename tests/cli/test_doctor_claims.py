@@ -9,6 +9,7 @@ import pytest
 from kvstore.admin.replacement import ReplacementAdmin
 from kvstore.admin.status import NodeStatus
 from kvstore.base.damage import NO_SHARD
+from kvstore.base.verdict import judge
 from kvstore.cli.diagnosis import check
 from kvstore.cli.diagnosis import evidence as gathering
 from kvstore.cli.diagnosis.doctor import diagnose
@@ -49,6 +50,7 @@ def test_the_meta_group_is_counted():
     found = with_meta("n1", "n4", "n5", down=["n4", "n5"])
     assert said(found, "no_quorum") == ["shard 1 can't be read or written: no quorum"]
     found = with_meta("n4", "n1", "n2", nodes=4, down=["n4"])
+    found.observed.verdict["reasons"].append({"kind": "no_leader", "text": "", "nodes": [], "shards": [1]})
     assert said(found, "no_leader") == ["shard 1 has no leader, though a majority is up"]
 
 
@@ -79,9 +81,10 @@ def test_a_check_with_partial_input_is_skipped():
 def test_keys_without_a_route_are_not_called_available():
     cluster = SampleCluster(shards=3)
     del cluster.routes[1]
-    lines = shown(observe(cluster))
-    assert lines[0].startswith("● some shards are unavailable")
-    assert "not checked: no_quorum" in lines[1]
+    statuses = [cluster.status(name) | {"incomplete_keyspaces": ["default"]} for name in cluster.names]
+    lines = shown(observe(cluster, verdict=judge(statuses)))
+    assert lines[0].endswith(" unavailable")
+    assert "not checked: no_quorum" in lines[2]
 
 
 def test_no_tenant_is_blamed_for_work_that_the_cluster_cannot_do():
@@ -156,7 +159,7 @@ async def test_a_node_that_is_cut_off_misleads_neither_doctor_nor_status():
 @pytest.mark.parametrize(
     ("change", "said"),
     [
-        (lambda status: [one.update(applied=one["applied"] + 5_000) for one in status["shards"]], "catching up: n2"),
+        (lambda status: [one.update(following=False) for one in status["shards"]], "n1 does not follow in 2 shards"),
         (lambda status: status["memory"].update(budget_bytes=1, used_bytes=2), "beyond the memory budget: n1"),
     ],
     ids=["lag", "memory"],
@@ -205,6 +208,19 @@ async def test_members_and_top_show_the_reasons_of_a_node_that_is_no_peer(monkey
     assert "alive, clock" in members
     for text in (members, top):
         assert "n2 on host rack7 is unhealthy: its clock is 9.0 s behind the majority's" in text
+
+
+def test_doctor_is_not_content_with_a_verdict_that_no_check_explains(monkeypatch):
+    cluster = SampleCluster(nodes=3, shards=3)
+    cluster.behind.add("n2")
+
+    async def gather(_):
+        return evidence(cluster)
+
+    monkeypatch.setattr("kvstore.cli.diagnosis.doctor.gather", gather)
+    assert checks(evidence(cluster)) == []
+    text = Kvctl("http://127.0.0.1:1")("doctor", "--allow-skipped", exit_code=1).stdout
+    assert f"3 nodes, 4 shards, degraded\n  {cluster.verdict()['reasons'][0]['text']}\n" in text
 
 
 def test_a_skipped_check_fails_the_command_unless_it_is_allowed(monkeypatch):

@@ -4,13 +4,12 @@ from dataclasses import replace
 
 import pytest
 
+from kvstore.api.dashboard.standing import Trouble
 from kvstore.base.damage import STATE_FILE, Repair
 from kvstore.base.damage_text import RECENT_MS, repair_text
-from kvstore.cli.cluster_status import awaits_repair
 from kvstore.cli.diagnosis.check import is_only_damaged
 from kvstore.cli.diagnosis.doctor import diagnose
 from kvstore.cli.diagnosis.evidence import BAD, REMARK, WARNING
-from kvstore.cli.diagnosis.observed import Trouble
 from tests.api.sample_cluster import SampleCluster
 from tests.cli.conftest import Kvctl, endpoints_of, on_loop, three_nodes
 from tests.cli.doctor import checks, damage, disk, evidence, meta_on
@@ -80,7 +79,6 @@ def test_two_damaged_replicas_stop_their_shard():
     finding = only("damaged_quorum", found)
     assert finding.what == "shard 2 can't be read or written: damaged on n1, n2"
     assert "restart n1, n2" in finding.next[0] and "docs/recovery.md" in finding.next[-1]
-    assert [shard.trouble for shard in found.observed.shards] == [Trouble.NO_QUORUM, Trouble.REPLICA_DOWN]
     found.statuses = {"n3": status(replica(role="leader"))}  # so both are about to be rebuilt
     assert "damaged_quorum" not in dict(checks(found))
     found.statuses |= {name: status(replica(problem="damaged data on disk")) for name in ("n1", "n2")}
@@ -136,20 +134,6 @@ def test_the_command_reports_another_nodes_damage():
         output = Kvctl(endpoints_of(cluster))("doctor", exit_code=1).stdout
     assert "damage on the disk of n3 was repaired: state/data.mdb, shard 2: the replica was rebuilt" in output
     assert r"key \x1b[31m" in output
-
-
-@pytest.mark.parametrize(
-    ("answer", "awaits"),
-    [
-        (status(replica()), False),  # an earlier release
-        (status(replica(), disk=disk(damage("rebuilt"))), False),
-        (status(replica(problem="damaged data on disk")), True),
-        (status(replica(damaged=True)), True),
-        (status(replica(), disk=disk(damage("rebuilt"), damage("no_copy"))), True),
-    ],
-)
-def test_which_nodes_await_a_repair(answer, awaits):
-    assert awaits_repair(answer) is awaits
 
 
 @pytest.mark.slow

@@ -2,7 +2,8 @@
 
 import pytest
 
-from kvstore.cli.diagnosis.observed import Trouble, look
+from kvstore.api.dashboard.standing import Trouble
+from kvstore.cli.diagnosis.observed import _updates
 from kvstore.cli.failure import CommandFailed
 from kvstore.cli.rest import Rest
 from tests.api.sample_cluster import SampleCluster
@@ -28,4 +29,4 @@ async def test_a_feed_that_keeps_ending_before_its_first_status_fails(monkeypatc
     monkeypatch.setattr("kvstore.cli.diagnosis.observed._events", hello_only)
     monkeypatch.setattr("kvstore.cli.diagnosis.observed.AGAIN_SECONDS", 0)
     with pytest.raises(CommandFailed, match="answered, but sent no status"):
-        await look(Rest(("http://127.0.0.1:1",), timeout=1))
+        await anext(_updates(Rest(("http://127.0.0.1:1",), timeout=1)))

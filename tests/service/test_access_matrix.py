@@ -23,7 +23,7 @@ READERS = WRITERS | {"reader"}
 KNOWN = {"root", *CREDENTIALS}
 EVERYONE = KNOWN | {"", "unknown"}
 MONITORED = ("status", "members", "members/{name}/drain", "shards", "operators", "settings", "events", "archives")
-MONITORED += ("hosts/{name}/drain", "time")
+MONITORED += ("hosts/{name}/drain", "time", "verdict")
 ALLOWED = {  # any other route is for admins
     **{f"GET /{path}": EVERYONE for path in ("", "healthz", "readyz")},
     **{f"GET /v1/{path}": KNOWN for path in ("stream", "routes", "keyspaces", "whoami", "limits", "ancestors")},

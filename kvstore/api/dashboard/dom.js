@@ -94,15 +94,15 @@ function keyText(key) {
   return `0x${Array.from(key, (character) => character.charCodeAt(0).toString(16).padStart(2, "0")).join("")}`;
 }
 
-/* Node colours: well-separated hues of equal lightness, avoiding the red used for errors. */
-const HUES = [262, 78, 165, 312, 215, 112, 340, 140, 285, 55];
-const hueOf = (place) => (place < HUES.length ? HUES[place] : 45 + ((place * 137.5) % 290));
+/* Node colours: well-separated hues of equal lightness, from green to violet. Red and amber mean trouble. */
+const HUES = [268, 142, 318, 226, 184, 293, 163, 247, 205, 305];
+const hueOf = (place) => (place < HUES.length ? HUES[place] : 150 + ((place * 105) % 170));
 const colour = { cell: "", ink: "" };
 function readColours() {
   colour.cell = styleOf("--cell");
   colour.ink = styleOf("--cell-ink");
 }
-const tintOf = (place) => (place < 0 ? styleOf("--bad") : `oklch(${colour.cell} ${hueOf(place)})`);
+const tintOf = (place) => (place < 0 ? styleOf("--faint") : `oklch(${colour.cell} ${hueOf(place)})`);
 
 function sized(canvas) {
   const ratio = devicePixelRatio || 1, width = canvas.clientWidth, height = canvas.clientHeight;

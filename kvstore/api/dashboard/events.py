@@ -24,13 +24,17 @@ from aiohttp import web
 
 from kvstore import __version__
 from kvstore.api.dashboard.keyspace_load import heaviest
+from kvstore.api.dashboard.notices import notices
 from kvstore.api.dashboard.snapshot import MapMaker, RateMeter, heat, node_rows, totals
+from kvstore.api.dashboard.standing import standing_of, troubles
 from kvstore.api.http.connection import close_on_eof
 from kvstore.api.http.sockets import reset
 from kvstore.api.http.sse import RETRY, event_stream, message
 from kvstore.api.rest.arguments import query_of
+from kvstore.api.rest.verdict import VerdictEndpoint
 from kvstore.base import documents
 from kvstore.base.clock import SystemClock
+from kvstore.base.documents.verdict import Verdict
 from kvstore.base.errors import KVError, Overloaded
 from kvstore.service.protocol import Admin, DataService
 
@@ -43,6 +47,7 @@ MAP_SECONDS = 0.2  # minimum interval between maps; see _map_pause
 MAP_SHARDS_A_SECOND = 10_000
 GATHER_SECONDS_MAX = 0.6  # every source has a shorter timeout of its own
 RECORDS_SECONDS_MAX = 0.4  # a frozen peer must not keep the members' states out of an update
+VERDICT_SECONDS_MAX = 0.5  # one that takes longer is in the next update
 SERIES_MAX = 300  # chart points sent to a new subscriber
 
 T = TypeVar("T")
@@ -101,7 +106,9 @@ class Subscriber:
 class EventFeed:
     """Produces events while there are subscribers."""
 
-    def __init__(self, service: DataService, admin: Admin, *, hello: documents.Greeting) -> None:
+    def __init__(
+        self, service: DataService, admin: Admin, verdict: VerdictEndpoint, *, hello: documents.Greeting
+    ) -> None:
         self._service = service
         self._admin = admin
         self._hello = hello
@@ -114,6 +121,7 @@ class EventFeed:
         self._members: Source[list[documents.Member]] = Source(partial(admin.members, seconds=RECORDS_SECONDS_MAX), [])
         self._census: Source[documents.Census | None] = Source(admin.observation.census, None)
         self._pulses: Source[dict[str, documents.Pulse | None]] = Source(admin.observation.pulses, {})
+        self._verdict: Source[Verdict | None] = Source(partial(verdict.current, seconds=VERDICT_SECONDS_MAX), None)
         self._series: deque[documents.ChartPoint] = deque(maxlen=SERIES_MAX)
         self._last_event = 0  # the last event log entry sent
         self._version = -1  # routes version of the last map
@@ -160,7 +168,7 @@ class EventFeed:
         self._last.clear()
         self._version = -1
         self._meter.forget()
-        self._members.value = []  # it may be days old
+        self._members.value, self._verdict.value = [], None  # they may be days old
         events = self._admin.observation.events(0)
         self._last_event = events[-1]["number"] if events else 0
         self._task = asyncio.get_running_loop().create_task(self._run(), name="events")
@@ -180,7 +188,9 @@ class EventFeed:
         """One beat, then maps as the routes change until the next one is due."""
         loop = asyncio.get_running_loop()
         due = loop.time() + BEAT_SECONDS
-        await asyncio.gather(self._members.refresh(), self._census.refresh(), self._pulses.refresh())
+        await asyncio.gather(
+            self._members.refresh(), self._census.refresh(), self._pulses.refresh(), self._verdict.refresh()
+        )
         self._send_map()
         self._send_beat()
         while (left := due - loop.time()) > 0:
@@ -238,6 +248,11 @@ class EventFeed:
             "operators": operators,
             "events": list(events),
         }
+        if (verdict := self._verdict.value) is not None:
+            beat["verdict"] = verdict
+        for row in beat["nodes"]:
+            row["standing"] = standing_of(row, verdict)
+        beat["troubles"], beat["notices"] = list(troubles(verdict).items()), list(notices(beat))
         data = message("beat", beat)
         del self._last[1:]
         self._last.append(data)
@@ -249,11 +264,12 @@ class EventFeed:
 
 
 class EventsEndpoint:
-    """Streams the feed, with one subscription per request."""
+    """Streams the feed, with one subscription per request. It shares `verdict` with GET /v1/verdict."""
 
     def __init__(self, service: DataService, admin: Admin, *, node_name: str, cluster_id: str, writes: bool) -> None:
         hello = documents.Greeting(node=node_name, cluster=cluster_id, version=__version__, writes=writes)
-        self.feed = EventFeed(service, admin, hello=hello)
+        self.verdict = VerdictEndpoint(service, admin, node_name=node_name)
+        self.feed = EventFeed(service, admin, self.verdict, hello=hello)
 
     async def handle(self, request: web.Request) -> web.StreamResponse:
         query_of(request, frozenset())
@@ -272,3 +288,4 @@ class EventsEndpoint:
 
     async def close(self, _: web.Application) -> None:
         self.feed.close()
+        self.verdict.close()

@@ -1,4 +1,4 @@
-/* Consumes GET /v1/events and derives the state of shards and nodes. */
+/* Consumes GET /v1/events and joins its map with the status updates. */
 const SERIES_MAX = 300, EVENTS_MAX = 500, SILENT_MS = 4_500;
 const cluster = {
   status: "connecting", since: Date.now(), hello: null, beat: null, version: -1, keyspaces: {}, shards: [], nodes: [], places: new Map(),
@@ -69,7 +69,7 @@ function takeMap(map) {
   cluster.keyspaces = map.keyspaces;
   cluster.shards = map.shards.map(([id, keyspace, start, end, version, conf, term, leader, voters, learners], place) => ({
     id, keyspace, start, end, version, conf, term, place, lastLeader: leader < 0 ? null : map.nodes[leader], leader: null,
-    voters: voters.map((node) => map.nodes[node]), learners: learners.map((node) => map.nodes[node]), bytes: 0, reads: 0, writes: 0, state: "", trouble: 0,
+    voters: voters.map((node) => map.nodes[node]), learners: learners.map((node) => map.nodes[node]), bytes: 0, reads: 0, writes: 0, trouble: 0,
   }));
   derive();
   changed();
@@ -94,24 +94,20 @@ function takeBeat(beat) {
   changed();
 }
 
-/* Shard health, in increasing severity. */
-const TROUBLE = { none: 0, learning: 1, missing: 2, quorum: 3, leaderless: 4 };
-const TROUBLE_TEXT = ["", "a replica is being added", "a replica is down", "no quorum", "no leader"];
+/* The numbers of standing.py, in increasing severity. */
+const TROUBLE = { none: 0, learning: 1, astray: 2, missing: 3, quorum: 4, leaderless: 5 };
+const TROUBLE_TEXT = ["", "a replica is being added", "a replica does not follow", "a replica is down", "no quorum", "no leader"];
 
 function derive() {
   const beat = cluster.beat;
   if (!beat) return;
-  cluster.nodes = beat.nodes.map((node, place) => ({ ...node, place, state: stateOf(node), leaders: 0, replicas: 0 }));
+  cluster.nodes = beat.nodes.map((node, place) => ({ ...node, place, state: node.standing, leaders: 0, replicas: 0 }));
   cluster.places = new Map(cluster.nodes.map((node) => [node.name, node]));
   const hot = beat.version === cluster.version ? beat.heat : null;
-  const isUp = (name) => { const node = cluster.places.get(name); return Boolean(node) && node.state.up; };
+  const troubles = new Map(beat.troubles);
   cluster.shards.forEach((shard, index) => {
     if (hot?.data_bytes.length) Object.assign(shard, { bytes: hot.data_bytes[index], reads: hot.reads[index], writes: hot.writes[index] });
-    const up = shard.voters.filter((name) => isUp(name) && !unrepaired(cluster.places.get(name)).some((one) => one.shard === shard.id)).length;
-    if (!isUp(shard.lastLeader)) shard.trouble = TROUBLE.leaderless;
-    else if (shard.voters.length && up <= shard.voters.length / 2) shard.trouble = TROUBLE.quorum;
-    else if (up < shard.voters.length) shard.trouble = TROUBLE.missing;
-    else shard.trouble = shard.learners.length ? TROUBLE.learning : TROUBLE.none;
+    shard.trouble = troubles.get(shard.id) ?? (shard.learners.length ? TROUBLE.learning : TROUBLE.none);
     // A route names its last leader until another is elected, which takes a quorum.
     shard.leader = shard.trouble >= TROUBLE.quorum ? null : shard.lastLeader;
     if (!shard.leader) shard.reads = shard.writes = 0;
@@ -124,26 +120,6 @@ function derive() {
 }
 
 const newestFirst = (a, b) => b.at_ms - a.at_ms; // events of disk damage can arrive long after their time
-const findingsOf = (node) => node.disk?.findings ?? [];
-const unrepaired = (node) => findingsOf(node).filter((one) => !one.repaired_ms);
-
-const reasonsOf = (node) => node.health?.reasons ?? [];
-const AILMENTS = { clock: "clock off", unreachable: "link cut", dropouts: "unsteady", slow_link: "link slow" };
-
-function stateOf(node) {
-  if (node.replacing) return { text: "replacing", level: "warning", up: false };
-  if (node.state === "dead" || node.state === "left") return { text: node.state, level: "bad", up: false };
-  if (node.answers === false) return { text: node.state === "suspect" ? "suspect" : "unreachable", level: "bad", up: false };
-  if (node.state === "suspect") return { text: "suspect", level: "warning", up: true };
-  if (node.disk_full) return { text: "disk full", level: "bad", up: true };
-  if (unrepaired(node).length) return { text: "disk damaged", level: "bad", up: true };
-  if (node.disk_slow) return { text: "disk slow", level: "warning", up: true };
-  if (reasonsOf(node).length) return { text: AILMENTS[reasonsOf(node)[0].kind] ?? "unhealthy", level: "warning", up: true };
-  if (node.failed.length || node.damaged.length) return { text: node.failed.length ? "replica failed" : "recovering", level: "warning", up: true };
-  if (node.slow) return { text: "slow", level: "warning", up: true };
-  if (node.draining) return { text: "draining", level: "warning", up: true };
-  return { text: "alive", level: "good", up: true };
-}
 
 const now = () => Date.now() + cluster.skew; // on the node's clock
 const shardById = (id) => cluster.shards.find((shard) => shard.id === id);

@@ -1,38 +1,13 @@
 /* The status line, the cluster totals and the node table. WARN comes from warn_levels.py. */
-const isScrubOverdue = ({ disk }) => Boolean(disk) && disk.scrub.age_limit_seconds > 0 && disk.scrub.age_seconds > disk.scrub.age_limit_seconds;
-
-function issues() {
-  const found = [];
-  const add = (level, text, action) => found.push({ level, text, action });
-  const leaderless = cluster.shards.filter((shard) => shard.trouble === TROUBLE.leaderless);
-  const stuck = cluster.shards.filter((shard) => shard.trouble === TROUBLE.quorum);
-  const missing = cluster.shards.filter((shard) => shard.trouble === TROUBLE.missing);
-  const open = () => { location.hash = "#/shards?unwell=1"; };
-  // Offsets are relative to the serving node, whose own clock may be wrong, so compare with the median.
-  const clocks = cluster.nodes.map((node) => node.clock_ms).filter((ms) => ms !== null).sort((a, b) => a - b);
-  const median = clocks[(clocks.length - 1) >> 1] ?? 0;
-  if (leaderless.length) add("bad", `${plural(leaderless.length, "shard")} without a leader`, open);
-  if (stuck.length) add("bad", `${plural(stuck.length, "shard")} without a quorum`, open);
-  for (const node of cluster.nodes) {
-    const show = () => pickNode(node.name);
-    if (node.state.level !== "good") add(node.state.level, `${node.name}: ${node.state.text}`, show);
-    const used = node.capacity_bytes ? node.used_bytes / node.capacity_bytes : 0;
-    if (used > WARN.disk_used && !node.disk_full) add("warning", `${node.name}: disk ${Math.round(used * 100)}% full`, show);
-    if (findingsOf(node).length && !unrepaired(node).length) add("warning", `${node.name}: disk damage repaired`, () => byId("damage").scrollIntoView({ block: "center" }));
-    if (isScrubOverdue(node)) add("warning", `${node.name}: scrub overdue`, show);
-    const off = (node.clock_ms ?? median) - median;
-    if (Math.abs(off) > WARN.clock_ms && node.state.text !== AILMENTS.clock) add("warning", `${node.name}: clock ${off > 0 ? "ahead" : "behind"} by ${duration(Math.abs(off))}`, show);
-    if (node.stall_p99_ms > WARN.stall_ms) add("warning", `${node.name}: event loop lag p99 ${millis(node.stall_p99_ms)}`, show);
-    if (node.fsync_p99_ms > WARN.fsync_ms) add("warning", `${node.name}: fsync p99 ${millis(node.fsync_p99_ms)}`, show);
-  }
-  const heaviest = cluster.beat.keyspaces ?? [];
-  if (heaviest.some(isShedding)) add("warning", `overloaded: the heaviest keyspace is ${heaviest[0].name}`, () => byId("tenants").scrollIntoView());
-  if (missing.length) add("warning", `${plural(missing.length, "shard")} with a replica down`, open);
-  const versions = new Set(cluster.nodes.filter((node) => node.state.up && node.version).map((node) => node.version));
-  if (versions.size > 1) add("warning", `mixed versions: ${[...versions].sort().join(", ")}`);
-  if (!cluster.beat.driver) add("warning", "no placement driver");
-  return found;
-}
+const NOTICES_SHOWN_MAX = 12;
+const VERDICT_LEVELS = { healthy: "good", unavailable: "bad" };
+const NOTICE_ACTIONS = {
+  node: ({ node }) => pickNode(node),
+  shards: () => { location.hash = "#/shards?unwell=1"; },
+  keyspaces: () => byId("tenants").scrollIntoView(),
+};
+const findingsOf = (node) => node.disk?.findings ?? [];
+const reasonsOf = (node) => node.health?.reasons ?? [];
 
 function showVerdict() {
   if (cluster.status === "gone") {
@@ -40,23 +15,16 @@ function showVerdict() {
     fill(byId("verdict"), "gone", () => [el("strong", {}, el("i", { class: "dot" }), "Cluster status unknown: disconnected from this node")]);
     return;
   }
-  const found = issues();
-  const isBroken = cluster.shards.some((shard) => shard.trouble >= TROUBLE.quorum) || cluster.nodes.some((node) => node.disk_full);
-  const worst = isBroken ? "bad" : found.length ? "warning" : "good";
-  const alive = cluster.nodes.filter((node) => node.state.up).length;
-  const text = {
-    good: `Healthy: ${plural(alive, "node")} alive, ${cluster.shards.length === 1 ? "the shard has a leader" : `all ${plural(cluster.shards.length, "shard")} have a leader`}`,
-    warning: "All shards are available, with warnings",
-    bad: cluster.shards.every((shard) => shard.trouble >= TROUBLE.quorum) ? "The store is unavailable" : "Part of the store is unavailable",
-  }[worst];
-  fill(byId("verdict"), JSON.stringify([text, found]), () => [
-    el("strong", {}, el("i", { class: `dot ${worst}` }), text),
-    ...found.slice(0, 12).map((one) => (one.action
-      ? el("button", { type: "button", class: `pill ${one.level}`, click: one.action }, one.text)
+  const { verdict, notices } = cluster.beat;
+  const level = verdict ? VERDICT_LEVELS[verdict.state] ?? "warning" : "";
+  fill(byId("verdict"), JSON.stringify([verdict?.text, notices]), () => [
+    el("strong", {}, el("i", { class: `dot ${level}` }), verdict?.text ?? "Asking the nodes…"),
+    ...notices.slice(0, NOTICES_SHOWN_MAX).map((one) => (one.subject
+      ? el("button", { type: "button", class: `pill ${one.level}`, click: () => NOTICE_ACTIONS[one.subject](one) }, one.text)
       : el("span", { class: `pill ${one.level}` }, one.text))),
-    found.length > 12 && el("span", { class: "pill" }, `and ${found.length - 12} more`),
+    notices.length > NOTICES_SHOWN_MAX && el("span", { class: "pill" }, `and ${notices.length - NOTICES_SHOWN_MAX} more`),
   ]);
-  document.title = worst === "good" ? "kvstore" : worst === "bad" ? "● unavailable · kvstore" : "○ warning · kvstore";
+  document.title = { good: "kvstore", "": "kvstore", bad: "● unavailable · kvstore" }[level] ?? `○ ${verdict.state} · kvstore`;
 }
 
 function showSums() {
@@ -65,7 +33,7 @@ function showSums() {
   const used = cluster.nodes.reduce((sum, node) => sum + node.used_bytes, 0), capacity = cluster.nodes.reduce((sum, node) => sum + node.capacity_bytes, 0);
   const zones = new Set(cluster.nodes.map((node) => node.labels.zone).filter(Boolean));
   const rows = [
-    ["Nodes alive", `${alive} of ${cluster.nodes.length}`], ["Zones", zones.size ? String(zones.size) : NONE], ["Shards", cluster.shards.length.toLocaleString("en")],
+    ["Nodes alive", `${alive} of ${cluster.nodes.length}`], ["Zones", zones.size ? String(zones.size) : NONE], ["Shards", `${cluster.shards.length.toLocaleString("en")} + meta`],
     ["Data", bytes(data)], ["Disks", capacity ? `${Math.round((used / capacity) * 100)}% of ${bytes(capacity)}` : NONE],
     ["Placement driver", cluster.beat.driver ?? "none"],
   ];

@@ -1,5 +1,5 @@
 /* Draws shards in key order as a ribbon that wraps into rows. Colour: the leader; line below: load; red: no leader or
-   quorum; amber line above: a replica is down. */
+   quorum; amber line above: a replica is down or does not follow. */
 const CELL_MIN = 7, ROWS_MAX = 14, GAP = 4;
 const picked = { shard: null, node: null, width: "equal" };
 const ribbons = new Map(); // keyspace -> { canvas, shards, rows, per, group, tall, places }
@@ -61,7 +61,7 @@ function drawCell(pen, shard, { x, y, w }, tall, hottest, ink) {
   if (picked.node) pen.globalAlpha = shard.leader === picked.node ? 1 : shard.voters.includes(picked.node) || shard.learners.includes(picked.node) ? 0.42 : 0.1;
   pen.fillStyle = isLost ? ink.bad : tintOf(cluster.places.get(shard.leader)?.place ?? -1);
   pen.fillRect(left, y, wide, body);
-  if (shard.trouble === TROUBLE.missing) { pen.fillStyle = ink.warn; pen.fillRect(left, y, wide, 3); }
+  if (shard.trouble >= TROUBLE.astray && !isLost) { pen.fillStyle = ink.warn; pen.fillRect(left, y, wide, 3); }
   if (shard.trouble === TROUBLE.learning) { pen.fillStyle = ink.ink; pen.fillRect(left + wide / 2 - 1, y + 2, 2, 2); }
   pen.globalAlpha = 1;
   pen.fillStyle = ink.line;

@@ -14,6 +14,7 @@ from kvstore.api.rest.keyspaces import KeyspaceBody, LimitsBody
 from kvstore.api.rest.placement import ScatterBody
 from kvstore.base import documents
 from kvstore.base.documents.fields import ALWAYS_SENT
+from kvstore.base.documents.verdict import Verdict
 
 Json = dict[str, Any]
 
@@ -21,6 +22,7 @@ REFERENCE = "#/components/schemas/{name}"
 
 TYPES: dict[str, Any] = {
     "Status": documents.Status,
+    "Verdict": Verdict,
     "DiskFinding": documents.DiskFinding,
     "Health": documents.Alive,
     "Ready": documents.Ready,
@@ -76,7 +78,7 @@ _REFERENCED = (
     "Operator",
     "GrantEntry",
 )  # the exceptions to inlining
-_EXTENSIBLE = ("Status", "Members")  # the others allow no further fields
+_EXTENSIBLE = ("Status", "Members", "Verdict")  # the others allow no further fields
 
 
 def administrative_schemas() -> Json:

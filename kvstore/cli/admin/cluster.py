@@ -16,25 +16,14 @@ from urllib.parse import quote
 import click
 
 from kvstore.base import documents
+from kvstore.base.documents.verdict import Fault, Verdict, VerdictState
 from kvstore.base.ids import META_SHARD
 from kvstore.base.shards import uncovered
+from kvstore.base.tasks import Tasks
+from kvstore.base.verdict import OUTAGES, is_replacing, reasons_of, titled
 from kvstore.cli.admin.placement import can_stop, drain, scatter, undrain
 from kvstore.cli.admin.removal import remove
-from kvstore.cli.cluster_status import (
-    ID_DIGITS,
-    NodeView,
-    ShardView,
-    awaits_repair,
-    incomplete_keyspaces,
-    is_beyond_budget,
-    is_replacing,
-    lagging,
-    node_view,
-    reasons_of,
-    shard_views,
-    titled,
-)
-from kvstore.cli.diagnosis.observed import NodeSeen, look
+from kvstore.cli.cluster_status import ID_DIGITS, NodeView, ShardView, node_view, shard_views
 from kvstore.cli.failure import CommandFailed
 from kvstore.cli.keys.data import BYTES_HELP, KEY
 from kvstore.cli.reach import DOWN, Contact, Reached, reach_all
@@ -51,12 +40,13 @@ from kvstore.cli.render import (
 )
 from kvstore.cli.rest import Rest
 from kvstore.cli.shard_routes import field_bytes
+from kvstore.cli.survey import Survey, survey
 from kvstore.cli.target import Target, kvctl_command, run, target_of, target_options
 
 CHANGE_SECONDS = 70.0  # longer than the node's 60 s limit; a change may copy a whole shard
 MEMBERS_WIDE = (">HEARD", "ID")  # columns of `members` that a narrow terminal has no room for
 MEMBERS_COLUMNS = 115
-STATUS_SECONDS = 2.0  # a paused node must not delay the others' status
+STATUS_SECONDS = 5.0
 
 
 # ---------------------------------------------------------------------------------------------------------- status
@@ -65,68 +55,51 @@ STATUS_SECONDS = 2.0  # a paused node must not delay the others' status
 @click.command()
 @kvctl_command
 async def status(target: Target) -> None:
-    """Show node health and shard leaders.
+    """Show the cluster's verdict, node health and shard leaders.
 
     Exits with 0 if the cluster serves: every shard has a leader, and an endpoint is ready. Otherwise exits with 1. A
-    cluster can serve while a node is down; kvctl doctor fails on any problem.
+    cluster can serve while a node is down; kvctl doctor fails unless it is healthy.
     """
-    async with target.rest(seconds=STATUS_SECONDS) as rest:
-        reached = await reach_all(rest)
-        views = [_view_of(one) for one in reached]
-        shards = await _with_unasked_leaders(rest, views)
-    outage = await _outage(target, views, shards)
-    _print_status(target, reached, views, shards, serving=not outage)
+    async with target.report(seconds=STATUS_SECONDS) as rest:
+        tasks = Tasks()
+        try:
+            unready = tasks.spawn(_unready(rest))
+            found = await survey(rest)
+            outages = [one["text"] for one in found.verdict["reasons"] if one["kind"] in OUTAGES]
+            outage = outages[0] if outages else await unready
+        finally:
+            await tasks.close()
+    _print_status(target, found, serving=not outage)
     if outage:
         raise CommandFailed("UNAVAILABLE", f"the cluster is not ready: {outage}", hint="kvctl doctor shows the causes")
 
 
-async def _outage(target: Target, views: Sequence[NodeView], shards: Sequence[ShardView]) -> str:
-    """Why the cluster does not serve, or "".
+async def _unready(rest: Rest) -> str:
+    """Why no endpoint is ready, or "".
 
-    Invariant: "" rests on reads, which /readyz makes. A leader may not have noticed yet that it lost its majority.
+    Invariant: exit code 0 rests on reads, which /readyz makes. A leader may not know yet that it lost its majority.
     """
-    if not shards:
-        return "no node reports a shard"
-    if not all(shard.leader for shard in shards):
-        return "not every shard has a leader"
-    if incomplete_keyspaces(view.status for view in views if view.status):
-        return "some keys have no running replica"
-    async with target.rest() as rest:
-        rest.endpoints = tuple(sorted(rest.endpoints, key=lambda url: not _answered(url, views)))
-        try:
-            await rest.get("/readyz", documents.Ready)
-        except CommandFailed as failed:
-            return failed.message
+    try:
+        await rest.get("/readyz", documents.Ready)
+    except CommandFailed as failed:
+        return failed.message
     return ""
 
 
-def _answered(url: str, views: Sequence[NodeView]) -> bool:
-    return any(view.status and view.address == url.partition("://")[2] for view in views)
-
-
-def _print_status(
-    target: Target, reached: Sequence[Reached], views: Sequence[NodeView], shards: Sequence[ShardView], *, serving: bool
-) -> None:
-    statuses = [one.status for one in reached if one.status]
-    replacing = [one.name for one in reached if not one.status and is_replacing(one.node_id, statuses)]
-    unchecked = [one.name for one in reached if not one.status]
-    if lacks_members := any(one.node_id is None for one in reached):
-        unchecked.append("the member list")
-    damaged = [one["name"] for one in statuses if awaits_repair(one)]
-    incomplete = incomplete_keyspaces(statuses)
-    unhealthy = [one for one in statuses if reasons_of(one)]
-    isolated = [one["name"] for one in statuses if one.get("isolated")]  # it cannot tell who is at fault
-    behind = [name for name in lagging(statuses) if name not in damaged]
-    swollen = [one["name"] for one in statuses if is_beyond_budget(one)]
-    has_trouble = unchecked or damaged or unhealthy or incomplete or isolated or behind or swollen
-    healthy = serving and not has_trouble
+def _print_status(target: Target, found: Survey, *, serving: bool) -> None:
+    reached, verdict = found.members, found.verdict
+    views = [_view_of(one) for one in reached]
+    shards = _with_unasked_leaders(views, found.routes)
+    is_healthy = verdict["state"] == VerdictState.HEALTHY
     if target.json:
+        lacks_members = any(one.node_id is None for one in reached)
         print_json(
             {
-                "healthy": healthy,
+                "healthy": serving and is_healthy,
                 "serving": serving,
-                "unchecked": unchecked,
-                "cluster": statuses[0]["cluster_id"] if statuses else None,
+                "verdict": verdict,
+                "unchecked": [one.name for one in reached if not one.status] + ["the member list"] * lacks_members,
+                "cluster": next((one.status["cluster_id"] for one in reached if one.status), None),
                 "nodes": [_node_json(view, one.member) for view, one in zip(views, reached, strict=True)],
                 "shards": [{"id": shard.id, "leader": shard.leader, "term": shard.term} for shard in shards],
             }
@@ -134,39 +107,12 @@ def _print_status(
         return
     print_table(
         ("NODE", "STATE", "ADDRESS", "LEADS", ">SHARDS", "UP FOR", ">LOG", ">DATA", ">MEMORY", "VERSION"),
-        [_node_row(view, one, shards, replacing) for view, one in zip(views, reached, strict=True)],
+        [_node_row(view, one, shards, verdict) for view, one in zip(views, reached, strict=True)],
     )
-    missing = [view.name for view in views if not view.up and view.name not in replacing]
-    orphans = [str(shard.id) for shard in shards if not shard.leader]
-    if missing:
-        note(f"not answering: {', '.join(missing)}")
-    if replacing:
-        note(f"replacing a lost data directory: {', '.join(replacing)}; run kvctl doctor")
-    for view in views:
-        if view.up and not view.status:
-            note(f"no details of {view.name}: {view.note}")
-    for one in unhealthy:
-        note(f"{titled(one['name'], one.get('host'))} is unhealthy: {'; '.join(reasons_of(one).values())}")
-    if isolated:
-        note(f"hearing none of their peers: {', '.join(isolated)}")
-    if damaged:
-        note(f"awaiting a repair: {', '.join(damaged)}; run kvctl doctor")
-    if behind:
-        note(f"catching up: {', '.join(behind)}")
-    if swollen:
-        note(f"beyond the memory budget: {', '.join(swollen)}; run kvctl doctor")
-    if orphans:
-        note(f"without a leader: shard {', '.join(orphans)}")
-    if incomplete:
-        note(f"keys without a running replica: keyspace {', '.join(incomplete)}; run kvctl doctor")
-    if lacks_members:  # unchecked nodes are named above
-        note("not checked: the member list")
-    if healthy:
-        note(f"{_count(len(views), 'node')}, {_count(len(shards), 'shard')}, healthy")
-
-
-def _count(number: int, noun: str) -> str:
-    return f"{number} {noun}" if number == 1 else f"{number} {noun}s"
+    if serving or not is_healthy:  # otherwise the failed read is the better evidence
+        note(verdict["text"])
+    for reason in verdict["reasons"]:
+        note(reason["text"])
 
 
 def _view_of(one: Reached) -> NodeView:
@@ -176,18 +122,17 @@ def _view_of(one: Reached) -> NodeView:
     return NodeView(one.name, address, up=one.state != DOWN, note=one.why, version=one.member["version"])
 
 
-async def _with_unasked_leaders(rest: Rest, views: Sequence[NodeView]) -> list[ShardView]:
+def _with_unasked_leaders(views: Sequence[NodeView], routes: Sequence[documents.Route]) -> list[ShardView]:
     """The shards' leaders. For a live node that gave no status, the other nodes say what it leads."""
     shards = {shard.id: shard for shard in shard_views(views)}
     unasked = {view.name for view in views if view.up and not view.status}
     if not unasked:
         return list(shards.values())
     heard = [ShardView(one["id"], one["leader"], one["term"]) for view in views for one in view.replicas]
-    with suppress(CommandFailed):
-        for row in (await rest.get("/v1/routes", documents.Routes))["shards"]:
-            if row["id"] not in shards:
-                shards[row["id"]] = ShardView(row["id"], None, row["term"])
-                heard.append(ShardView(row["id"], row["leader"], row["term"]))
+    for row in routes:
+        if row["id"] not in shards:
+            shards[row["id"]] = ShardView(row["id"], None, row["term"])
+            heard.append(ShardView(row["id"], row["leader"], row["term"]))
     for shard in heard:
         if shard.leader in unasked and shard.term >= shards[shard.id].term:
             shards[shard.id] = shard
@@ -204,13 +149,12 @@ def _node_json(view: NodeView, member: Contact) -> dict[str, Any]:
     }
 
 
-def _node_row(
-    view: NodeView, reached: Reached, shards: Sequence[ShardView], replacing: Sequence[str]
-) -> tuple[Any, ...]:
+def _node_row(view: NodeView, reached: Reached, shards: Sequence[ShardView], verdict: Verdict) -> tuple[Any, ...]:
     state = reached.state
-    if view.name in replacing:
+    kinds = {one["kind"] for one in verdict["reasons"] if view.name in one["nodes"]}
+    if Fault.REPLACING in kinds:
         state = "replacing"
-    elif view.status and reasons_of(view.status):
+    elif kinds & {Fault.UNHEALTHY, Fault.DISK_FULL}:
         state = "unhealthy"
     elif not view.up and reached.member["state"] in ("suspect", "dead", "left"):
         state = reached.member["state"]
@@ -245,30 +189,30 @@ async def members(target: Target) -> None:
     increases when a node restarts or refutes a report that it is down. Narrow terminals omit some columns; -o json
     includes all fields.
     """
-    async with target.rest() as rest:
+    async with target.report() as rest:
         listed = await rest.get("/v1/members", list[documents.Member])
         seen = await _ask_members(rest) if any(row.get("ailments", []) != [] for row in listed) else {}
     for row in listed:
-        if (one := seen.get(row["node_id"])) is not None and one.row.get("health"):
-            row["ailments"] = list(one.reasons)
+        if (own := seen.get(row["node_id"])) and "state" in own.get("health", {}):
+            row["ailments"] = list(reasons_of(own))
     if target.json:
         print_json(listed)
         return
-    replacing = {node_id for node_id, one in seen.items() if one.row.get("replacing")}
+    replacing = {row["node_id"] for row in listed if is_replacing(row["node_id"], seen.values())}
     listed = [row | {"state": "replacing"} if row["node_id"] in replacing else row for row in listed]
     headings = ("NODE", "STATE", ">FOR", "ADDRESS", ">RTT", ">INCARNATION", "VERSION", ">HEARD", "ID", "LABELS")
     shown = [heading for heading in headings if heading not in MEMBERS_WIDE or columns() >= MEMBERS_COLUMNS]
     rows = [dict(zip(headings, _member_row(row), strict=True)) for row in listed]
     print_table(shown, [[row[heading] for heading in shown] for row in rows], empty="no members", folds="LABELS")
     for one in seen.values():
-        if one.reasons:
-            note(f"{one.title} is unhealthy: {'; '.join(one.reasons.values())}")
+        if reasons := reasons_of(one):
+            note(f"{titled(one['name'], one.get('host'))} is unhealthy: {'; '.join(reasons.values())}")
 
 
-async def _ask_members(rest: Rest) -> dict[str, NodeSeen]:
+async def _ask_members(rest: Rest) -> dict[str, documents.Status]:
     """What the members say of themselves, by id. The node that answers knows only its peers' kinds of reason."""
     with suppress(CommandFailed):
-        return {one.row["node_id"]: one for one in (await look(rest)).nodes.values() if "node_id" in one.row}
+        return {one.status["node_id"]: one.status for one in await reach_all(rest) if one.status}
     return {}
 
 
@@ -312,7 +256,7 @@ shards.add_command(scatter)
 
 
 async def _list_shards(target: Target) -> None:
-    async with target.rest() as rest:
+    async with target.report() as rest:
         members = await reach_all(rest)
         rows, missing = await _all_shards(rest, members)
     if target.json:
@@ -369,7 +313,9 @@ async def _all_shards(rest: Rest, members: Sequence[Reached]) -> tuple[list[docu
         return rows, await _unlisted(rest, {row["id"] for row in rows})
     best: dict[int, tuple[tuple[int, int, int, bool], documents.Shard]] = {}
     for member, answer in zip(members, answers, strict=True):
-        if answer is None and member.state != DOWN:
+        if answer is None and member.state == DOWN:
+            note(f"not answering: {member.name}")
+        elif answer is None:
             note(f"the list may be incomplete: {member.name} was not asked, since {member.why}")
         for row in answer or ():
             rank = (row["term"], row["epoch"]["version"], row["epoch"]["conf"], row["leader"] == member.name)
@@ -496,7 +442,7 @@ async def routes(target: Target) -> None:
 
     This is the routing table that clients use.
     """
-    async with target.rest() as rest:
+    async with target.report() as rest:
         content = await rest.get("/v1/routes", documents.Routes)
     if target.json:
         print_json(content)

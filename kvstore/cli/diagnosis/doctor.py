@@ -3,6 +3,7 @@
 `diagnose` is a pure function of the gathered evidence; `kvctl top` also calls it on every status update. The exit code
 is 0 if there are only remarks, and 1 if there is a problem, a check was skipped or no node answers.
 
+Invariant: doctor is content only if the verdict is healthy, whatever the checks find.
 Invariant: every node alert has a check (tests/cli/test_doctor_coverage), and a check that could not run is named.
 Invariant: replicas are counted over `Evidence.groups`, which includes the meta group.
 """
@@ -12,9 +13,11 @@ from __future__ import annotations
 import sys
 from collections.abc import Iterator, Sequence
 from dataclasses import asdict, replace
+from textwrap import indent
 
 import click
 
+from kvstore.base.documents.verdict import Verdict, VerdictState
 from kvstore.cli import failure
 from kvstore.cli.diagnosis import (
     doctor_availability,
@@ -41,15 +44,16 @@ MARKS = {BAD: ("✗", "red"), WARNING: ("!", "yellow"), REMARK: ("·", "blue")}
 async def doctor(target: Target, allow_skipped: bool) -> None:
     """Diagnose problems and suggest next steps.
 
-    Checks every condition that has a node alert or refuses requests: quorums, replicas, full or damaged disks, clocks,
-    overload, certificates, credentials, archives and the keyspaces' limits. It also looks for paused and overdue
-    workflow runs in the selected keyspace. Exits with 0 if every check ran and found no problem, or else 1.
-    Remarks, such as missing protections, do not affect the exit code.
+    Shows the cluster's verdict, and checks every condition that has a node alert or refuses requests: quorums,
+    replicas, full or damaged disks, clocks, overload, certificates, credentials, archives and the keyspaces' limits. It
+    also looks for paused and overdue workflow runs in the selected keyspace. Exits with 0 if the cluster is healthy
+    and every check ran and found no problem, or else 1. Remarks, such as missing protections, do not change that.
     """
     evidence = await gather(target)
     if allow_skipped:
         evidence.skipped = [replace(one, accepted=True) for one in evidence.skipped]
-    findings = diagnose(evidence)
+    findings = [*_unless_healthy(evidence.observed.verdict), *diagnose(evidence)]
+    findings.sort(key=_severity)
     if target.json:
         print_json([asdict(finding) for finding in findings])
     else:
@@ -110,7 +114,23 @@ def diagnose(evidence: Evidence) -> list[Finding]:
         _skipped,
     )
     found = [finding for check in checks for finding in check(evidence)]
-    return sorted(found, key=lambda finding: (BAD, WARNING, REMARK).index(finding.level))
+    return sorted(found, key=_severity)
+
+
+def _severity(finding: Finding) -> int:
+    return (BAD, WARNING, REMARK).index(finding.level)
+
+
+def _unless_healthy(verdict: Verdict | None) -> Iterator[Finding]:
+    assert verdict is not None, "a survey always ends in one"
+    if verdict["state"] != VerdictState.HEALTHY:
+        yield Finding(
+            check="verdict",
+            level=BAD if verdict["state"] == VerdictState.UNAVAILABLE else WARNING,
+            what=verdict["text"],
+            why="\n".join(one["text"] for one in verdict["reasons"]),
+            next=["if it persists: the reasons in docs/verdict.md"],
+        )
 
 
 def _skipped(evidence: Evidence) -> Iterator[Finding]:
@@ -137,11 +157,13 @@ def _show(evidence: Evidence, findings: Sequence[Finding]) -> None:
     shards = counted(len(evidence.groups or observed.shards), "shard")
     nodes = f"{observed.nodes_up} of {len(observed.nodes)} nodes alive" if observed.nodes else "members unknown"
     click.echo(f"{nodes}, {shards}, seen from {observed.endpoint}")
-    for finding in findings:
+    if observed.verdict and not observed.verdict["reasons"]:
+        click.echo(observed.verdict["text"])
+    for finding in sorted(findings, key=lambda one: one.check != "verdict"):
         mark, colour = MARKS[finding.level]
         click.echo()
         click.echo(f"{click.style(mark, fg=colour, bold=True)} {click.style(finding.what, bold=finding.level == BAD)}")
-        click.echo(f"  {finding.why}")
+        click.echo(indent(finding.why, "  "))
         for step in finding.next:
             click.echo(click.style("  → ", fg="cyan") + step)
     click.echo()

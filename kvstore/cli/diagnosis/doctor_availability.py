@@ -4,8 +4,9 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Sequence
 
+from kvstore.api.dashboard.standing import Trouble
 from kvstore.base.ids import DEFAULT_KEYSPACE_NAME, META_SHARD
-from kvstore.cli.cluster_status import incomplete_keyspaces, is_replacing
+from kvstore.base.verdict import incomplete_keyspaces, is_replacing
 from kvstore.cli.diagnosis import (
     doctor_damage,
 )
@@ -16,7 +17,7 @@ from kvstore.cli.diagnosis.evidence import (
     Finding,
     shards_named,
 )
-from kvstore.cli.diagnosis.observed import ShardSeen, Trouble
+from kvstore.cli.diagnosis.observed import ShardSeen
 from kvstore.cli.render import counted, duration_text
 from kvstore.recovery.findings import listing
 
@@ -118,7 +119,8 @@ def cut_off(evidence: Evidence) -> Iterator[Finding]:
     known |= doctor_damage.stopped_shards(evidence).keys()
     for name, status in sorted(evidence.statuses.items()):
         replicas = [one for one in status["shards"] if one["id"] not in known and not one["problem"]]
-        if shards := [one["id"] for one in replicas if one["leader"] is None]:
+        lost = [one for one in replicas if one["leader"] is None and not (one.get("following") or one.get("retired"))]
+        if shards := [one["id"] for one in lost]:
             yield Finding(
                 check="no_leader",
                 level=WARNING,

@@ -8,7 +8,7 @@ from typing import Literal, NamedTuple
 
 from kvstore.api.dashboard.warn_levels import WARN
 from kvstore.base.health import STALLS, Ailment
-from kvstore.cli.cluster_status import is_beyond_budget
+from kvstore.base.verdict import is_beyond_budget
 from kvstore.cli.diagnosis.evidence import BAD, REMARK, WARNING, Evidence, Finding
 from kvstore.cli.diagnosis.observed import NodeSeen
 from kvstore.cli.render import bytes_text, duration_text

@@ -7,7 +7,7 @@ from collections.abc import Iterator, Mapping
 from kvstore.base import documents
 from kvstore.base.damage_text import unrepaired_shards
 from kvstore.base.ids import META_SHARD
-from kvstore.cli.cluster_status import LAG_ENTRIES
+from kvstore.base.verdict import LAG_ENTRIES
 from kvstore.cli.diagnosis.check import is_only_damaged
 from kvstore.cli.diagnosis.doctor_availability import meta_note, without_quorum
 from kvstore.cli.diagnosis.evidence import (

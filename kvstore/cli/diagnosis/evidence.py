@@ -9,18 +9,21 @@ import asyncio
 import time
 from collections.abc import Sequence
 from contextlib import suppress
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import TypeVar
 
+from kvstore.api.dashboard.standing import Trouble, troubles
 from kvstore.base import documents
 from kvstore.base.errors import KVError
 from kvstore.base.ids import DEFAULT_KEYSPACE_NAME, META_SHARD
+from kvstore.base.verdict import NAMED_MAX as NAMED_MAX
+from kvstore.base.verdict import shards_text as shards_text
 from kvstore.base.versions import SINCE, Feature, order
 from kvstore.cli.backups.write_lock import LOCK_KEYSPACE
-from kvstore.cli.diagnosis.observed import Observed, ShardSeen, Trouble, look
+from kvstore.cli.diagnosis.observed import Observed, ShardSeen, look
 from kvstore.cli.failure import CommandFailed
-from kvstore.cli.reach import Reached, reach
+from kvstore.cli.reach import Reached
 from kvstore.cli.render import counted
 from kvstore.cli.rest import NotReached, Rest
 from kvstore.cli.shard_routes import field_bytes
@@ -32,7 +35,6 @@ from kvstore.runs.keys import ROOT
 T = TypeVar("T")
 
 GATHER_SECONDS = 5.0
-NAMED_MAX = 6
 BAD, WARNING, REMARK = "bad", "warning", "remark"
 
 # The checks that need each source
@@ -100,7 +102,7 @@ class Evidence:
         learners = [one["node"] for one in replicas if one["role"] != "voter"]
         leader = self.led.get(META_SHARD, self.meta)["leader"]
         meta = ShardSeen(META_SHARD, "", b"", b"", epoch["version"], epoch["conf"], 0, leader, voters, learners)
-        meta.trouble = self.observed.trouble_of(meta)
+        meta.trouble = troubles(self.observed.verdict).get(META_SHARD, Trouble.NONE)
         return [meta, *self.observed.shards]
 
     def live_voters(self, shard: ShardSeen) -> list[str]:
@@ -139,22 +141,22 @@ def shards_named(shards: Sequence[ShardSeen]) -> str:
     return shards_text([shard.id for shard in shards])
 
 
-def shards_text(shards: Sequence[int]) -> str:
-    if len(shards) == 1:
-        return f"shard {shards[0]}"
-    named = ", ".join(map(str, shards[:NAMED_MAX]))
-    return f"{len(shards):,} shards ({named}{', ...' if len(shards) > NAMED_MAX else ''})"
-
-
 async def gather(target: Target) -> Evidence:
     """Raises CommandFailed if no node answers."""
-    evidence = Evidence(await look(target.rest(), beats=2), keyspace=target.keyspace)
-    async with target.rest(seconds=GATHER_SECONDS) as rest:
-        alive, *_ = await asyncio.gather(
-            asyncio.gather(*(_answers(rest, endpoint) for endpoint in target.endpoints)),
-            asyncio.gather(*(ask(rest, evidence) for ask in (_nodes, _settings, _keyspaces, _archives))),
-            _as_caller(target, rest, evidence),
-        )
+    async with target.report(seconds=GATHER_SECONDS) as rest:
+        probes = asyncio.gather(*(_answers(rest, endpoint) for endpoint in target.endpoints))
+        try:
+            observed, found = await look(rest, beats=2)
+            evidence = Evidence(observed, keyspace=target.keyspace)
+            await asyncio.gather(
+                *(_node(rest, one, evidence) for one in found.members if one.name in observed.nodes),
+                *(ask(rest, evidence) for ask in (_settings, _keyspaces, _archives)),
+                _as_caller(target, rest, evidence),
+            )
+            alive = await probes
+        finally:
+            probes.cancel()
+            await asyncio.gather(probes, return_exceptions=True)
     evidence.silent = tuple(url for url, answers in zip(target.endpoints, alive, strict=True) if not answers)
     if target.cert_file:
         _own_certificate(Path(target.cert_file), evidence)
@@ -192,7 +194,8 @@ async def _as_caller(target: Target, rest: Rest, evidence: Evidence) -> None:
     if evidence.observed.hello["version"].startswith(("0.1.", "0.2.")):  # no authentication, no workflows
         return
     if caller := await _get(rest, evidence, "/v1/whoami", documents.Caller, ("credential", *OF_RUNS)):
-        await asyncio.gather(_credentials(rest, evidence, caller), _runs(target, evidence, caller))
+        answering = replace(target, addresses=rest.endpoints)  # those that were late come last
+        await asyncio.gather(_credentials(rest, evidence, caller), _runs(answering, evidence, caller))
 
 
 async def _runs(target: Target, evidence: Evidence, caller: documents.Caller) -> None:
@@ -233,12 +236,6 @@ def _own_certificate(path: Path, evidence: Evidence) -> None:
         evidence.skipped.append(Skipped(("certificate",), f"{path} cannot be read: {error}", "check --cert-file"))
     else:
         evidence.own_certificate_seconds = min(one.not_valid_after_utc.timestamp() for one in chain) - time.time()
-
-
-async def _nodes(rest: Rest, evidence: Evidence) -> None:
-    rows = [node.row for node in evidence.observed.nodes.values()]
-    reached = await reach(rest, evidence.observed.endpoint, rows)
-    await asyncio.gather(*(_node(rest, one, evidence) for one in reached))
 
 
 async def _node(rest: Rest, reached: Reached, evidence: Evidence) -> None:

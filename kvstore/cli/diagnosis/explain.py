@@ -17,12 +17,13 @@ from urllib.parse import quote
 import click
 
 from kvstore.api.dashboard.snapshot import quantile_ms
+from kvstore.api.dashboard.standing import TROUBLES
 from kvstore.base.errors import NotFound
 from kvstore.cli import failure, records
-from kvstore.cli.diagnosis.observed import TROUBLES, Observed, ShardSeen, look
+from kvstore.cli.diagnosis.observed import Observed, ShardSeen, look
 from kvstore.cli.failure import CommandFailed
 from kvstore.cli.keys.data import BYTES_HELP, KEY
-from kvstore.cli.reach import direct_url, reach
+from kvstore.cli.reach import Reached, direct_url
 from kvstore.cli.render import bytes_text, note, print_json
 from kvstore.cli.rest import NotReached, Rest
 from kvstore.cli.shard_routes import field_bytes
@@ -52,13 +53,12 @@ class Explained:
 @kvctl_command
 async def explain(target: Target, key: bytes) -> None:
     """Show the shard and replicas that hold KEY, and a breakdown of read and write latency."""
-    observed = await look(target.rest())
-    if not key:
-        raise CommandFailed("INVALID", "the key must not be empty", exit_code=failure.USAGE)
-    shard = _shard_of(observed, target.keyspace, key)
-    explained = Explained(key, shard, observed)
-    async with target.rest() as rest:
-        await _measure(rest, target, explained)
+    async with target.report() as rest:
+        observed, found = await look(rest)
+        if not key:
+            raise CommandFailed("INVALID", "the key must not be empty", exit_code=failure.USAGE)
+        explained = Explained(key, _shard_of(observed, target.keyspace, key), observed)
+        await _measure(rest, target, explained, found.members)
     if target.json:
         print_json(_document(explained))
     else:
@@ -77,7 +77,7 @@ def _shard_of(observed: Observed, keyspace: str, key: bytes) -> ShardSeen:
     raise CommandFailed("UNAVAILABLE", "the node has no route for this key yet", hint="Try again.")
 
 
-async def _measure(rest: Rest, target: Target, explained: Explained) -> None:
+async def _measure(rest: Rest, target: Target, explained: Explained, members: Sequence[Reached]) -> None:
     path = f"/v1/kv/{quote(target.keyspace, safe='')}?start={quote(explained.key)}&limit=1"
     entry = explained.observed.endpoint
     explained.timings["empty_ms"] = await _median_ms(rest, entry, "/healthz")
@@ -86,9 +86,9 @@ async def _measure(rest: Rest, target: Target, explained: Explained) -> None:
         items: Sequence[Mapping[str, Any]] = (await rest.get_from(entry, path, dict[str, Any]))["items"]
         explained.is_there = bool(items) and field_bytes(items[0], "key") == explained.key
     leader = explained.observed.nodes.get(explained.shard.leader or "")
-    if leader is None or not leader.is_up:
+    reached = next((one for one in members if leader and one.name == leader.name), None)
+    if leader is None or reached is None or not leader.is_up:
         return
-    (reached,) = await reach(rest, entry, [leader.row])
     if not reached.status:
         note(f"no timings of the leader {leader.name}: {reached.why}")
         return

@@ -1,27 +1,29 @@
 """A model of the cluster built from GET /v1/events, for top, doctor and explain.
 
-Invariant: node and shard states are derived as in the dashboard's feed.js.
+Invariant: the states of nodes and shards follow from the verdict, as on the dashboard (api/dashboard/standing).
 """
 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncIterator, Mapping, Sequence
+from collections.abc import AsyncGenerator, AsyncIterator, Sequence
+from contextlib import aclosing, suppress
 from dataclasses import dataclass, field
-from enum import IntEnum
 from itertools import count
 
 import aiohttp
 import msgspec
 
+from kvstore.api.dashboard.standing import Trouble, standing_of, troubles
 from kvstore.base import documents
 from kvstore.base.damage import NO_SHARD, Repair
-from kvstore.base.damage_text import unrepaired_shards
-from kvstore.base.health import Ailment
+from kvstore.base.documents.verdict import Verdict
 from kvstore.base.shards import uncovered
-from kvstore.cli.cluster_status import reasons_of, titled
+from kvstore.base.tasks import Tasks
+from kvstore.base.verdict import reasons_of, titled
 from kvstore.cli.failure import CommandFailed, from_problem
-from kvstore.cli.rest import CONNECT_SECONDS, Rest, bad_response, document_of, is_unavailable
+from kvstore.cli.rest import CONNECT_SECONDS, Report, Rest, bad_response, document_of, is_unavailable
+from kvstore.cli.survey import Survey, survey
 
 SILENT_SECONDS = 5.0  # status updates arrive every second
 ATTEMPTS_MAX = 3  # rounds over the endpoints for a single status
@@ -31,40 +33,15 @@ SERIES_MAX = 300  # seconds of history, as on the node
 MESSAGE_BYTES_MAX = 64 << 20  # a map of several hundred thousand shards
 
 
-class Trouble(IntEnum):
-    """Shard problems, in order of increasing severity."""
-
-    NONE = 0
-    LEARNING = 1  # a replica is being added
-    REPLICA_DOWN = 2
-    NO_QUORUM = 3
-    LEADERLESS = 4
-
-
-AILMENT_TEXTS: Mapping[str, str] = {
-    Ailment.CLOCK: "clock off",
-    Ailment.UNREACHABLE: "link cut",
-    Ailment.DROPOUTS: "unsteady",
-}
-TROUBLES = {
-    Trouble.NONE: "well",
-    Trouble.LEARNING: "a replica is being added",
-    Trouble.REPLICA_DOWN: "a replica is down",
-    Trouble.NO_QUORUM: "no quorum",
-    Trouble.LEADERLESS: "no leader",
-}
-
-
 @dataclass(slots=True)
 class NodeSeen:
     name: str
     row: documents.NodeRow
     text: str  # its state, in a word or two
-    level: str  # good, warning, bad
+    level: str  # good, info, warning, bad
     is_up: bool
     leaders: int = 0
     replicas: int = 0
-    unrepaired: frozenset[int] = frozenset()  # the shards whose replicas here are damaged
 
     @property
     def reasons(self) -> dict[str, str]:
@@ -129,6 +106,7 @@ class Observed:
     series: list[documents.ChartPoint] = field(default_factory=list)  # the newest last
     unrouted: list[str] = field(default_factory=list)  # keyspaces with keys that none of `shards` covers
     version: int = -1
+    verdict: Verdict | None = None  # until there is one
     is_lost: bool = False  # disconnected: this is the last known state
 
     @property
@@ -152,18 +130,25 @@ class Observed:
         self._derive()
 
     def take_beat(self, beat: documents.Beat) -> None:
-        self.beat = beat
+        self.beat, self.verdict = beat, beat.get("verdict", self.verdict)
         if not self.series or self.series[-1]["at_ms"] != beat["at_ms"]:  # the first beat may be in hello's series
             self.series.append(msgspec.convert(beat, documents.ChartPoint))
             del self.series[:-SERIES_MAX]
         self.events = _newest_first([*beat["events"][::-1], *self.events])
         self._derive()
 
+    def take_verdict(self, verdict: Verdict | None) -> None:
+        self.verdict = verdict
+        self._derive()
+
     def _derive(self) -> None:
-        self.nodes = {}
-        for node in map(_node_of, self.beat["nodes"]):
-            if not self.is_up(node.name):  # a replaced member may still be listed beside its successor
-                self.nodes[node.name] = node
+        self.nodes, named = {}, troubles(self.verdict)
+        for row in self.beat["nodes"]:
+            if not self.is_up(row["name"]):  # a replaced member may still be listed beside its successor
+                standing = standing_of(row, self.verdict)
+                self.nodes[row["name"]] = NodeSeen(
+                    row["name"], row, standing["text"], standing["level"], standing["up"]
+                )
         heat = self.beat["heat"]
         is_known = self.beat["version"] == self.version and len(heat["data_bytes"]) == len(self.shards)
         for number, shard in enumerate(self.shards):
@@ -173,10 +158,10 @@ class Observed:
                     heat["reads"][number],
                     heat["writes"][number],
                 )
-            shard.trouble = self.trouble_of(shard)
+            shard.trouble = named.get(shard.id, Trouble.LEARNING if shard.learners else Trouble.NONE)
             if shard.leader is None:
                 shard.reads = shard.writes = 0
-            else:
+            elif shard.leader in self.nodes:
                 self.nodes[shard.leader].leaders += 1
             for name in (*shard.voters, *shard.learners):
                 if name in self.nodes:
@@ -184,16 +169,6 @@ class Observed:
 
     def is_up(self, name: str | None) -> bool:
         return name is not None and name in self.nodes and self.nodes[name].is_up
-
-    def trouble_of(self, shard: ShardSeen) -> Trouble:
-        up = sum(self.is_up(name) and shard.id not in self.nodes[name].unrepaired for name in shard.voters)
-        if not self.is_up(shard.last_leader):
-            return Trouble.LEADERLESS
-        if shard.voters and up <= len(shard.voters) // 2:
-            return Trouble.NO_QUORUM
-        if up < len(shard.voters):
-            return Trouble.REPLICA_DOWN
-        return Trouble.LEARNING if shard.learners else Trouble.NONE
 
 
 class Feed:
@@ -253,35 +228,20 @@ def _shards_of(body: documents.ShardMap) -> list[ShardSeen]:
     ]
 
 
-def _node_of(row: documents.NodeRow) -> NodeSeen:
-    def seen(text: str, level: str, *, is_up: bool = True) -> NodeSeen:
-        return NodeSeen(row["name"], row, text, level, is_up, unrepaired=unrepaired)
-
-    unrepaired = unrepaired_shards(row.get("disk"))
-    if row.get("replacing"):
-        return seen("replacing", "warning", is_up=False)
-    if row["state"] in ("dead", "left"):
-        return seen(row["state"], "bad", is_up=False)
-    if row["answers"] is False:
-        return seen("suspect" if row["state"] == "suspect" else "no answer", "bad", is_up=False)
-    if row["state"] == "suspect":
-        return seen("suspect", "warning")
-    if row["disk_full"]:
-        return seen("disk full", "bad")
-    if unrepaired:
-        return seen("disk damaged", "bad")
-    if row.get("disk_slow"):
-        return seen("disk slow", "warning")
-    if reasons := reasons_of(row):
-        return seen(AILMENT_TEXTS.get(next(iter(reasons)), "unhealthy"), "warning")
-    if row["failed"] or row["damaged"]:
-        return seen("replica failed" if row["failed"] else "healing", "warning")
-    if row.get("slow"):
-        return seen("slow", "warning")
-    return seen("draining", "warning") if row["draining"] else seen("alive", "good")
+async def watch(rest: Report, *, again: bool = False) -> AsyncIterator[Observed]:
+    """Like `_updates`. kvctl gathers the verdict itself if the node sends none."""
+    await rest.find_endpoint()
+    async with aclosing(_updates(rest, again=again)) as updates:
+        async for observed in updates:
+            if "verdict" not in observed.beat and not observed.is_lost:
+                verdict = None
+                with suppress(CommandFailed):
+                    verdict = (await survey(rest)).verdict
+                observed.take_verdict(verdict)
+            yield observed
 
 
-async def watch(rest: Rest, *, again: bool = False, endpoints: Sequence[str] = ()) -> AsyncIterator[Observed]:
+async def _updates(rest: Rest, *, again: bool = False, endpoints: Sequence[str] = ()) -> AsyncGenerator[Observed, None]:
     """Yield the state after each status update, until the connection ends.
 
     With `again`, yield the last state marked as lost and reconnect. Raises CommandFailed if no endpoint ever answers.
@@ -322,11 +282,23 @@ async def watch(rest: Rest, *, again: bool = False, endpoints: Sequence[str] = (
             await asyncio.sleep(AGAIN_SECONDS)
 
 
-async def look(rest: Rest, *, beats: int = 1) -> Observed:
-    """Return the state after `beats` updates; rates need two. Raises CommandFailed.
+async def look(rest: Report, *, beats: int = 1) -> tuple[Observed, Survey]:
+    """The state after `beats` updates, of which rates need two, with the verdict of a survey. Raises CommandFailed."""
+    await rest.find_endpoint()
+    tasks = Tasks()
+    surveying = tasks.spawn(survey(rest), awaited=True)
+    try:
+        observed = await _best_look(rest, beats)
+        found = await surveying
+    finally:
+        await tasks.close()
+        await asyncio.gather(surveying, return_exceptions=True)
+    observed.take_verdict(found.verdict)
+    return observed, found
 
-    A node that sees no majority may be the one that is cut off, so the endpoints after it are asked too.
-    """
+
+async def _best_look(rest: Rest, beats: int) -> Observed:
+    """A node that sees no majority may be the one that is cut off, so the endpoints after it are asked too."""
     endpoints = tuple(dict.fromkeys(rest.endpoints))
     best = last = await _look_at(rest, endpoints, beats)
     while not best.sees_majority:
@@ -342,14 +314,11 @@ async def look(rest: Rest, *, beats: int = 1) -> Observed:
 
 async def _look_at(rest: Rest, endpoints: Sequence[str], beats: int) -> Observed:
     seen = 0
-    watching = watch(rest, endpoints=endpoints)
-    try:
-        async for observed in watching:
+    async with aclosing(_updates(rest, endpoints=endpoints)) as updates:
+        async for observed in updates:
             seen += 1
             if seen >= beats:
                 return observed
-    finally:
-        await watching.aclose()  # type: ignore[attr-defined]  # a generator
     raise rest.unreachable()
 
 

@@ -13,13 +13,16 @@ from typing import TYPE_CHECKING, Any, Literal
 
 import click
 
+from kvstore.api.dashboard.standing import SEVERE, TROUBLES, Trouble
 from kvstore.api.dashboard.warn_levels import WARN
 from kvstore.base import documents
+from kvstore.base.documents.verdict import VerdictState
 from kvstore.cli.admin.keyspaces import state_of
 from kvstore.cli.diagnosis.doctor import MARKS, diagnose
-from kvstore.cli.diagnosis.evidence import REMARK, Evidence, Finding, gaps
-from kvstore.cli.diagnosis.observed import TROUBLES, Observed, ShardSeen, Trouble, look, watch
+from kvstore.cli.diagnosis.evidence import BAD, WARNING, Evidence, gaps
+from kvstore.cli.diagnosis.observed import Observed, ShardSeen, look, watch
 from kvstore.cli.render import WIDE, bytes_text, counted, duration_text, print_json
+from kvstore.cli.rest import Report
 from kvstore.cli.target import Target, kvctl_command
 
 if TYPE_CHECKING:
@@ -31,17 +34,9 @@ NODES_MIN = 4  # minimum rows, however small the terminal
 FINDINGS_MIN = 3
 OPERATORS_MAX = 8
 BAR_ROWS_MAX = 6
-COLOURS = (
-    "blue",
-    "yellow",
-    "green",
-    "magenta",
-    "cyan",
-    "bright_blue",
-    "bright_yellow",
-    "bright_green",
-    "bright_magenta",
-)
+# Of nodes. Yellow and red mean trouble.
+COLOURS = ("blue", "green", "magenta", "cyan", "bright_blue", "bright_green", "bright_magenta", "bright_cyan")
+VERDICT_STYLES: Mapping[str, str] = {VerdictState.HEALTHY: "bold green", VerdictState.UNAVAILABLE: "bold red"}
 LEVELS = {"good": "green", "warning": "yellow", "bad": "bold red", "info": "blue"}
 SPARKS = " ▁▂▃▄▅▆▇█"
 HEAT_STEPS = 5  # the highest fill must leave the leader's colour visible
@@ -71,26 +66,28 @@ async def top(target: Target, once: bool) -> None:
 
     In each keyspace bar, a shard's colour shows its leader and the fill height shows its load.
     """
-    if target.json:
-        await _print_beats(target, once=once)
-    elif once or not sys.stdout.isatty():
-        _print_once(await look(target.rest(), beats=2))
-    else:
-        await _watch(target)
-
-
-async def _print_beats(target: Target, *, once: bool) -> None:
-    """Print one JSON object per status update."""
-    if once:
-        print_json(_document(await look(target.rest(), beats=2)))
-        return
-    async for observed in watch(target.rest()):
-        print_json(_document(observed))
+    async with target.report() as rest:
+        if once or not (target.json or sys.stdout.isatty()):
+            observed, _ = await look(rest, beats=2)
+            if target.json:
+                print_json(_document(observed))
+            else:
+                _print_once(observed)
+        elif target.json:
+            async for observed in watch(rest):
+                print_json(_document(observed))
+        else:
+            await _watch(rest)
 
 
 def _document(observed: Observed) -> dict[str, Any]:
     return {
-        **{name: value for name, value in observed.beat.items() if name not in ("heat", "events")},
+        **{
+            name: value
+            for name, value in observed.beat.items()
+            if name not in ("heat", "events", "troubles", "notices")
+        },
+        "verdict": observed.verdict,
         "seen_from": observed.hello["node"],
         "incomplete_keyspaces": observed.unrouted,
         "shards": [
@@ -124,13 +121,13 @@ def _print_once(observed: Observed) -> None:
         click.echo(line.rstrip())
 
 
-async def _watch(target: Target) -> None:
+async def _watch(rest: Report) -> None:
     from rich.console import Console
     from rich.live import Live
 
     console = Console()
     with Live(console=console, screen=True, auto_refresh=False) as live:
-        async for observed in watch(target.rest(), again=True):
+        async for observed in watch(rest, again=True):
             live.update(screen(observed, rows=console.height, columns=console.width), refresh=True)
 
 
@@ -142,10 +139,9 @@ def screen(observed: Observed, *, rows: int, columns: int) -> RenderableType:
     from rich.console import Group
     from rich.text import Text
 
-    found = [] if observed.is_lost else diagnose(Evidence(observed, skipped=gaps(observed)))
     head = [
-        verdict(observed, found),
-        *_findings(found, max(FINDINGS_MIN, rows // 4)),
+        _headline(observed),
+        *_findings(observed, max(FINDINGS_MIN, rows // 4)),
         *_loads(observed, columns),
         Text(),
         *key_space(observed, columns),
@@ -163,35 +159,34 @@ def screen(observed: Observed, *, rows: int, columns: int) -> RenderableType:
     return Group(*head, nodes, Text(), *usage, *operators, *([Text()] if events else []), *events)
 
 
-def verdict(observed: Observed, found: Sequence[Finding]) -> Text:
+def _headline(observed: Observed) -> Text:
     from rich.text import Text
 
-    worst = max((shard.trouble for shard in observed.shards), default=Trouble.NONE)
-    nodes = observed.nodes.values()
-    alive = sum(node.is_up for node in nodes)
     if observed.is_lost:
         text, style = f"no connection to {observed.endpoint}; retrying. Showing the last known state.", "bold red"
-    elif worst >= Trouble.NO_QUORUM or observed.unrouted or any(node.row["disk_full"] for node in nodes):
-        text, style = "some shards are unavailable or a disk is full", "bold red"
-    elif any(node.level != "good" for node in nodes) or any(finding.level != REMARK for finding in found):
-        text, style = "all shards are available, with warnings", "bold yellow"
+    elif (verdict := observed.verdict) is None:
+        text, style = "no verdict: the nodes' records cannot be fetched", "bold yellow"
     else:
-        text = f"{counted(alive, 'node')} alive, {counted(len(observed.shards), 'shard')} available"
-        text += "; kvctl doctor checks the rest"
-        style = "bold green"
+        text = verdict["text"] + ("" if verdict["reasons"] else "; kvctl doctor checks the rest")
+        style = VERDICT_STYLES.get(verdict["state"], "bold yellow")
     return Text(f"● {text}", style, no_wrap=True, overflow="ellipsis")
 
 
-def _findings(found: Sequence[Finding], shown: int) -> list[Text]:
-    """What `kvctl doctor` says of it, without the reasons."""
+def _findings(observed: Observed, shown: int) -> list[Text]:
+    """The verdict's reasons, and then what `kvctl doctor` can tell from a status update."""
     from rich.text import Text
 
+    if observed.is_lost:
+        return []
+    reasons = observed.verdict["reasons"] if observed.verdict else []
+    found = [(BAD if one["kind"] in SEVERE else WARNING, one["text"]) for one in reasons]
+    found += [(one.level, one.what) for one in diagnose(Evidence(observed, skipped=gaps(observed)))]
     if len(found) > shown:
         shown -= 1  # for the last line
     lines = []
-    for finding in found[:shown]:
-        mark, colour = MARKS[finding.level]
-        lines.append(Text.assemble((f"  {mark} ", colour), finding.what, no_wrap=True, overflow="ellipsis"))
+    for level, text in found[:shown]:
+        mark, colour = MARKS[level]
+        lines.append(Text.assemble((f"  {mark} ", colour), text, no_wrap=True, overflow="ellipsis"))
     if len(found) > shown:
         lines.append(Text(f"    and {len(found) - shown:,} more: kvctl doctor", "dim"))
     return lines
@@ -223,7 +218,7 @@ def _spark(values: Sequence[float]) -> str:
 
 
 def key_space(observed: Observed, columns: int) -> list[Text]:
-    """Draw one bar per keyspace: colour = leader, height = load, ▔ = replica down, ✗ = unavailable.
+    """Draw one bar per keyspace: colour = leader, height = load, ▔ = a replica is missing, ✗ = unavailable.
 
     A cell shared by several shards shows their worst state and highest load.
     """
@@ -256,7 +251,7 @@ def _cell(shards: Sequence[ShardSeen], wide: int, hottest: int, places: Mapping[
     worst = max(shards, key=lambda shard: shard.trouble)
     if worst.trouble >= Trouble.NO_QUORUM:
         return Text("✗" * wide, "bold white on red")
-    fill = "▔" if worst.trouble == Trouble.REPLICA_DOWN else _heat(max(shard.load for shard in shards), hottest)
+    fill = "▔" if worst.trouble >= Trouble.NOT_FOLLOWING else _heat(max(shard.load for shard in shards), hottest)
     label = f" {worst.id} " if wide > len(str(worst.id)) + 2 and len(shards) == 1 else ""
     seam = "▕" if wide > 2 else ""
     colour = COLOURS[places.get(worst.leader or "", 0) % len(COLOURS)]

@@ -1,0 +1,42 @@
+"""Fetches the members' records for the verdict (base/verdict), for `kvctl status`, `top` and `doctor`.
+
+kvctl does not ask a node for its verdict: it needs the records anyway, may reach members that the node cannot, and
+must work with nodes older than 0.6.
+"""
+
+from __future__ import annotations
+
+from contextlib import suppress
+from dataclasses import dataclass
+
+from kvstore.base import documents
+from kvstore.base.documents.verdict import Verdict
+from kvstore.base.verdict import Absent, Routed, incomplete_keyspaces, judge
+from kvstore.cli.failure import CommandFailed
+from kvstore.cli.reach import DOWN, Reached, reach_all
+from kvstore.cli.rest import Rest
+
+
+@dataclass(frozen=True, slots=True)
+class Survey:
+    members: list[Reached]
+    routes: list[documents.Route]  # empty unless the records leave something open
+    verdict: Verdict
+
+
+async def survey(rest: Rest) -> Survey:
+    """Raises CommandFailed if no endpoint answers, or access is refused."""
+    members = await reach_all(rest)
+    statuses = [one.status for one in members if one.status]
+    absent = [Absent(one.name, one.node_id, one.state != DOWN, one.why) for one in members if not one.status]
+    routes: list[documents.Route] = []
+    leaders = [one for status in statuses for one in status["shards"] if one["role"] == "leader"]
+    if absent or incomplete_keyspaces(statuses) or any("peers" not in one for one in leaders):
+        with suppress(CommandFailed):
+            routes = (await rest.get("/v1/routes", documents.Routes))["shards"]
+    routed = {
+        row["id"]: Routed(row["leader"], [one["node"] for one in row["replicas"] if one["role"] == "voter"])
+        for row in routes
+    }
+    knows_members = all(one.node_id is not None for one in members)
+    return Survey(members, routes, judge(statuses, absent, routed, knows_members=knows_members))
