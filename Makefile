@@ -10,6 +10,8 @@
 ## make jepsen        500 simulation seeds, then fault injection on real processes (6 to 10 minutes)
 ## make jepsen-long   an hour of fault injection on real processes
 ## make damage        damage the files of real clusters 1,000 times; DAMAGE_ARGS='--count 50' is shorter
+## make copies        roll back, copy and empty directories: 500 simulated seeds (SEEDS=A..B), 200 real rounds
+## make calm          an hour without faults, in which the verdict must raise no alarm
 ## make saga          10,000 order sagas while workers and nodes fail; SAGA_ARGS='--runs 1000' is shorter
 ## make bugs          plant known bugs one at a time, and find a seed that exposes each
 ## make compose-test  inject faults into the containers (needs Docker with compose)
@@ -43,7 +45,7 @@ export PIP_DISABLE_PIP_VERSION_CHECK := 1
 # The tests start hundreds of processes. Without cached bytecode, each would recompile every module.
 unexport PYTHONDONTWRITEBYTECODE
 
-.PHONY: bytecode run test test-medium test-slow test-all test-libraries test-clusters lint sim bench cost scale load docs manifest secret credentials compose-test jepsen jepsen-long damage saga bugs lock clean
+.PHONY: bytecode run test test-medium test-slow test-all test-libraries test-clusters lint sim bench cost scale load docs manifest secret credentials compose-test jepsen jepsen-long damage copies calm saga bugs lock clean
 .DEFAULT_GOAL := help
 .PHONY: help
 help:
@@ -182,6 +184,13 @@ jepsen-long: $(VENV)/installed-bench
 
 damage: $(VENV)/installed
 	$(MEMORY_TMP) $(BIN)/python -m jepsen damage --count 1000 $(DAMAGE_ARGS)
+
+copies: $(VENV)/installed
+	$(BIN)/python -m jepsen simulate --seeds $(or $(SEEDS),1..500) --nemesis all,copies
+	$(MEMORY_TMP) $(BIN)/python -m jepsen damage --count 200 --fault copies $(DAMAGE_ARGS)
+
+calm: $(VENV)/installed
+	$(BIN)/python -m jepsen run --nemesis none --time 3600 --workload register,txn-bank,watch,lease --rate 10 $(JEPSEN_ARGS)
 
 saga: $(VENV)/installed
 	$(BIN)/python -m jepsen.saga examples/saga.py $(SAGA_ARGS)

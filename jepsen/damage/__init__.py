@@ -10,6 +10,10 @@
     cluster.py         three nodes under a supervisor
     outcomes.py        how a round can end
     rounds.py          one damage, its follow-up and its outcome
+    copy_plans.py      the plan of a round in which no page is damaged
+    copy_rounds.py     such a round: a rollback, a copy, an emptied directory or a power cut
+    power_cuts.py      cuts the power after a side file is written
+    verdicts.py        the store's own verdict; `jepsen run` uses it too
     campaign.py        many rounds, and the table of outcomes
 
 Invariant: the first five modules do not import the store. They are the oracle for its own parsers.

@@ -11,7 +11,7 @@ import os
 import signal
 import subprocess
 import sys
-from collections.abc import Awaitable, Callable, Mapping
+from collections.abc import Awaitable, Callable, Iterator, Mapping
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
@@ -31,6 +31,7 @@ FLAGS = (
     "--slow-request-ms=0",
 )
 SCRUB_FLAG = "--scrub-seconds"
+FIRST_START_FLAG = "--first-start-file"
 POLL_SECONDS = 0.1
 REQUEST_SECONDS_MAX = 10.0
 STOP_SECONDS_MAX = 20.0
@@ -45,15 +46,16 @@ class Program:
 
     root: Path
     scrub_seconds: float
+    remembers_first_start: bool = False
 
     @property
     def variables(self) -> dict[str, str]:
         return {"PYTHONPATH": str(self.root), "PYTHONSAFEPATH": "1"}
 
-    def scrubs(self) -> bool:
-        """Releases before 0.5.0 do not. Raises CalledProcessError."""
+    def help(self) -> str:
+        """That of `kvstore serve`, which shows the flags of its release. Raises CalledProcessError."""
         command = (sys.executable, "-m", "kvstore.cli", "serve", "--help")
-        return SCRUB_FLAG in subprocess.check_output(command, env=os.environ | self.variables, text=True)
+        return subprocess.check_output(command, env=os.environ | self.variables, text=True)
 
     async def kvctl(self, *arguments: str, log: Path, seconds: float) -> str | None:
         """Return why the command did not succeed, or None."""
@@ -81,9 +83,11 @@ def _last_lines(log: Path) -> str:
 
 
 class SupervisedCluster(ProcessCluster):
-    def __init__(self, folder: Path, program: Program, *, victim: str, patience_seconds: float) -> None:
-        """`victim` is the only node with a bad disk. `patience_seconds` bounds each wait."""
-        super().__init__(folder, len(NAMES), flags=FLAGS)
+    def __init__(
+        self, folder: Path, program: Program, *, victim: str, patience_seconds: float, disk: Path | None = None
+    ) -> None:
+        """`victim` is the only node with a bad disk, mounted at `disk`. `patience_seconds` bounds each wait."""
+        super().__init__(folder, len(NAMES), flags=FLAGS, disks={victim: disk or folder})
         self.program = program
         self.victim = victim
         self.patience_seconds = patience_seconds
@@ -92,11 +96,19 @@ class SupervisedCluster(ProcessCluster):
         self._restarting = asyncio.Lock()
 
     async def start(self, *names: str) -> None:
-        """Only the victim scrubs often: the others would find nothing, and take processor time."""
         for name in names:
-            scrubs = name == self.victim and self.program.scrub_seconds
             self.nodes[name].surroundings = self.program.variables
-            await self.nodes[name].start(*([f"{SCRUB_FLAG}={self.program.scrub_seconds}"] if scrubs else []))
+            await self.nodes[name].start(*self.own_flags(name))
+
+    def own_flags(self, name: str) -> Iterator[str]:
+        """Only the victim scrubs often: the others would find nothing, and take processor time."""
+        if name == self.victim and self.program.scrub_seconds:
+            yield f"{SCRUB_FLAG}={self.program.scrub_seconds}"
+        if self.program.remembers_first_start:
+            yield f"{FIRST_START_FLAG}={self.first_start_file(name)}"
+
+    def first_start_file(self, name: str) -> Path:
+        return self.nodes[name].data.with_suffix(".started")
 
     async def supervise(self) -> None:
         """Restart nodes until cancelled. Raises RoundFailed."""
@@ -122,10 +134,14 @@ class SupervisedCluster(ProcessCluster):
         await self.start(name)
         self._supervised[name] = self.nodes[name]
 
+    async def release(self, name: str) -> NodeProcess:
+        """Stop supervising a node until `bring_up`."""
+        async with self._restarting:
+            return self._supervised.pop(name)
+
     async def take_down(self, name: str, how: signal.Signals) -> None:
         """End a node until `bring_up`. It is killed if it does not stop in time."""
-        async with self._restarting:
-            node = self._supervised.pop(name)
+        node = await self.release(name)
         if not node.running:
             await self._note_exit(node)
             return
@@ -159,6 +175,14 @@ class SupervisedCluster(ProcessCluster):
         """All shards, as a healthy node knows them."""
         status, rows = await self.administer("GET", "/v1/shards")
         return list(rows) if status == 200 else []
+
+    async def incomplete(self) -> str | None:
+        """Describe a shard whose voters are not exactly the three nodes."""
+        for row in await self.shards():
+            voters = sorted(one["node"] for one in row["replicas"] if one["role"] == "voter")
+            if row["joint"] or voters != list(NAMES) or len(row["replicas"]) != len(NAMES):
+                return f"shard {row['id']} has the replicas {row['replicas']}"
+        return None
 
     async def wait(self, missing: Callable[[], Awaitable[str | None]], otherwise: Outcome) -> None:
         """Poll until nothing is missing. Raises RoundFailed with what was missing last."""

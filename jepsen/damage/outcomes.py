@@ -18,6 +18,10 @@ class Outcome(StrEnum):
     CRASH_LOOP = "crash loop"
     SPREAD = "healthy node failed"
     NOT_REPAIRED = "not repaired"
+    DISPLACED = "node displaced"  # intact files were set aside, or a copy took their place
+    IMPOSTOR = "wrong node ran"  # a copy, or an emptied directory
+    DROPPED = "history dropped"  # lost writes were not set aside
+    FALSE_ALARM = "false alarm"
     NOT_SET_UP = "not set up"  # the round failed before its damage
 
     @property

@@ -20,6 +20,7 @@ from typing import Any
 from jepsen.damage.answers import Answers
 from jepsen.damage.blocks import Kind
 from jepsen.damage.cluster import NAMES, SupervisedCluster
+from jepsen.damage.copy_plans import CopyPlan
 from jepsen.damage.inject import Damage, Damager, File, Harm, paused, read, remaining_faults
 from jepsen.damage.model import KEYSPACE, Model, random_key
 from jepsen.damage.outcomes import Outcome, RoundFailed
@@ -74,9 +75,11 @@ class RoundPlan:
 @dataclass(slots=True)
 class Result:
     number: int
-    plan: RoundPlan
+    plan: RoundPlan | CopyPlan
     outcome: Outcome = Outcome.NOT_SET_UP
     damage: Damage | None = None
+    fault: str = ""  # in place of a damage, once a round of copy_rounds.py has begun its own
+    detail: str = ""  # of that fault
     reason: str = ""  # of a failure
     exits: list[str] = field(default_factory=list)
     findings: list[dict[str, Any]] = field(default_factory=list)  # the damaged node's own
@@ -88,6 +91,7 @@ class Round:
     def __init__(
         self, cluster: SupervisedCluster, client: Client, model: Model, damager: Damager, result: Result, seed: str
     ) -> None:
+        assert isinstance(result.plan, RoundPlan)
         self._cluster = cluster
         self._victim = cluster.victim
         self._node = cluster[cluster.victim]
@@ -269,11 +273,9 @@ class Round:
         return None
 
     async def _incomplete(self) -> str | None:
+        if why := await self._cluster.incomplete():
+            return why
         rows = await self._cluster.shards()
-        for row in rows:
-            voters = sorted(one["node"] for one in row["replicas"] if one["role"] == "voter")
-            if row["joint"] or voters != list(NAMES) or len(row["replicas"]) != len(NAMES):
-                return f"shard {row['id']} has the replicas {row['replicas']}"
         for name in NAMES:
             if (status := await self._cluster.get(name, "/v1/status")) is None:
                 return f"{name} does not answer"

@@ -32,7 +32,11 @@ class Disk:
         self.mount()
 
     def mount(self) -> None:
-        _run("mount", "-o", "loop", str(self._image), str(self.path))
+        """Without ext4's own flush of a file that replaces another, which other file systems lack too."""
+        _run("mount", "-o", "loop,noauto_da_alloc", str(self._image), str(self.path))
+
+    def sync(self) -> None:
+        _run("sync", "-f", str(self.path))
 
     def unmount(self) -> None:
         """Unmount the disk. Its users must have exited."""

@@ -6,6 +6,7 @@ history.
 
 Invariant: a run passes only if all histories are valid, the cluster recovers, no node exits unexpectedly and each shard
     accepts a write. Every workload must also have changed data during the fault phase, so that an idle run cannot pass.
+Invariant: the store's verdict is healthy at the end, and at every look of a run without faults.
 """
 
 from __future__ import annotations
@@ -22,6 +23,7 @@ from typing import Any
 
 from jepsen.checker import formats
 from jepsen.checker.cover import bound
+from jepsen.damage.verdicts import alarm
 from jepsen.faults import permanent
 from jepsen.faults.scheduler import FaultScheduler, FaultStats
 from jepsen.real import outages, run_report
@@ -52,6 +54,8 @@ LEFTOVER_SECONDS_MAX = LEADERLESS_SECONDS + RECOVERY_SECONDS_MAX
 INITIAL_SPLITS = 2
 FINAL_ATTEMPTS = 20
 PROGRESS_SECONDS = 5.0
+VERDICT_SECONDS = 1.0  # between two looks
+ALARMS_SHOWN_MAX = 10
 RETRY_SECONDS = 0.2
 """The pause after a no-op injection."""
 
@@ -153,6 +157,8 @@ class Run:
                 scheduler = self._scheduler(nemeses)
                 slots = [group.create_task(self._slot(scheduler)) for _ in range(scheduler.slots)]
                 progress = group.create_task(self._progress())
+                if not (self._options.nemeses or self._options.permanent):
+                    group.create_task(self._watch_verdict())
                 await asyncio.sleep(self._options.seconds)
                 self._stopped.set()
                 await self._wait_healed(slots)
@@ -166,6 +172,8 @@ class Run:
                 await self._final(workload, self._recorders[name])
             await self._cluster.wait_zero(LEFTOVER_GAUGES, seconds=LEFTOVER_SECONDS_MAX)
             await self._write_to_each_shard()
+            self._machine.correct_clocks()
+            await self._wait_healthy()
             self._check_crashes()
 
     def _lend(self, workload: Workload, stack: AsyncExitStack) -> None:
@@ -276,6 +284,30 @@ class Run:
         await self._cluster.wait_covered()
         await self._attack.wait_whole("every shard has all its replicas, and none has failed")
         self._say(f"all faults healed; all nodes ready after {self._outcome.recovery_seconds:.1f} s")
+
+    async def _alarm(self, *, after_faults: bool) -> str | None:
+        names = self._cluster.running
+        answers = await asyncio.gather(*(self._cluster.ask(name, "/v1/status") for name in names))
+        statuses = {name: body if status == 200 else None for name, (status, body) in zip(names, answers, strict=True)}
+        return alarm(statuses, after_faults=after_faults)
+
+    async def _wait_healthy(self) -> None:
+        deadline = time.monotonic() + RECOVERY_SECONDS_MAX
+        while (why := await self._alarm(after_faults=True)) is not None:
+            if time.monotonic() >= deadline:
+                raise ClusterError(f"without any fault, {why}")
+            await asyncio.sleep(RETRY_SECONDS)
+
+    async def _watch_verdict(self) -> None:
+        await self._wait_healthy()
+        began, looks, alarms = time.monotonic(), 0, list[str]()
+        while not self._stopped.is_set():
+            looks += 1
+            if (why := await self._alarm(after_faults=False)) is not None:
+                alarms.append(f"false alarm after {time.monotonic() - began:.0f} s: {why}")
+            await self._pause(VERDICT_SECONDS)
+        self._say(f"the verdict raised {len(alarms)} alarms in {looks} looks")
+        self._outcome.problems += alarms[:ALARMS_SHOWN_MAX]
 
     def _check_crashes(self) -> None:
         crashed = self._cluster.crashed()

@@ -13,7 +13,7 @@ from jepsen.sim.shared_values import miscounted
 from jepsen.sim.verdicts import alarm
 
 QUIET_SECONDS = 0.5
-HEALTHY_SECONDS_MAX = 90.0  # a slow link is remembered for a minute
+HEALTHY_SECONDS_MAX = 400.0  # a node that has dropped out is on probation for up to 320 s
 
 
 async def at_the_end(cluster: SimCluster, invariants: InvariantChecker) -> None:

@@ -25,7 +25,7 @@ PACKAGE = Path(jepsen.__file__).parent
         ("checker", r"(from|import) (kvstore|raft|jepsen\.(?!checker))"),
         ("faults", r"(from|import) (kvstore|raft|jepsen\.(?!faults))"),
         ("raft_sim", r"(from|import) (kvstore|jepsen\.(?!raft_sim))"),
-        ("damage", r"(from|import) jepsen\.(?!damage)"),
+        ("damage", r"(from|import) jepsen\.(?!damage|real\.disk)"),
         ("real", r"(from|import) jepsen\.(sim|bugs|commands)"),
         ("sim", r"(from|import) jepsen\.(real|bugs|commands)"),
     ],
