@@ -11,6 +11,7 @@ from __future__ import annotations
 from jepsen.bugs import (
     archives,
     bystanders,
+    copies,
     disks,
     health,
     membership,
@@ -43,5 +44,6 @@ FAMILIES = (
     archives,
     disks,
     health,
+    copies,
 )
 BUGS: dict[str, Bug] = {bug.name: bug for family in FAMILIES for bug in family.BUGS}

@@ -7,13 +7,22 @@ Invariant: a scenario's own patches (`ground`, such as early log compaction) app
 
 from __future__ import annotations
 
+import asyncio
 import dataclasses
+import shutil
+import tempfile
 from collections.abc import Mapping
 from contextlib import AbstractContextManager
 from dataclasses import dataclass, field
+from pathlib import Path
 from typing import Any, Protocol
 
-from jepsen.bugs.patch import Patch, StalePatch, all_applied
+import kvstore
+from jepsen.bugs.patch import Edit, Patch, StalePatch, all_applied
+from jepsen.damage.campaign import Campaign, Options
+from jepsen.damage.cluster import Program
+from jepsen.damage.copy_plans import Fault
+from jepsen.damage.outcomes import Outcome
 from jepsen.faults.catalogue import COPIES
 from jepsen.raft_sim.world import run_world
 from jepsen.sim import plan, swarm
@@ -24,6 +33,7 @@ from jepsen.sim.simulation import Result, run_plan
 from jepsen.sim.workloads import SIMULATED
 
 SEEDS_MAX = 400
+PATIENCE_SECONDS = 60.0
 UNFIT = ("NameError", "AttributeError", "TypeError", "ImportError")
 """Errors that indicate an outdated patch. They must not count as finding the bug."""
 SHORT: Mapping[str, Any] = {
@@ -132,13 +142,46 @@ class RaftAlone:
         return None
 
 
+@dataclass(frozen=True, slots=True)
+class Rounds:
+    """One round on real processes (jepsen/damage), for bugs that need real files. Its timing does not replay."""
+
+    fault: Fault
+    ground: tuple[Patch, ...] = ()  # of the harness
+    layer = "real"
+
+    @property
+    def shown(self) -> str:
+        return f"puts and gets | {self.fault}"
+
+    def run_with(self, seed: int, patches: tuple[Patch, ...]) -> Run:
+        with tempfile.TemporaryDirectory(prefix="kvstore-bug-") as folder, all_applied(self.ground):
+            root = Path(folder)
+            for package in ("kvstore", "raft"):
+                shutil.copytree(Path(kvstore.__file__).parent.with_name(package), root / package)
+            for patch in patches:
+                assert isinstance(patch, Edit)
+                patch.write_to(root)
+            program = Program(root, scrub_seconds=0.5, remembers_first_start=self.fault is Fault.EMPTY_ALL)
+            options = Options(program, seed, range(1, 2), (), None, 1, PATIENCE_SECONDS, root, (self.fault,))
+            campaign = Campaign(options, lambda _: None)
+            asyncio.run(campaign.run())
+        (result,) = campaign.results
+        if patches and result.outcome is Outcome.NOT_SET_UP:
+            raise StalePatch(result.reason)
+        return Run(seed, result.outcome if result.reason else "", result.reason, 1, result.seconds)
+
+    def smallest(self, seed: int, *, runs_max: int) -> None:
+        return None
+
+
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Bug:
     name: str
     says: str  # one sentence: what is broken
     seen: str  # where: the system, and who reported it; "classic" for a textbook bug
     patches: tuple[Patch, ...]
-    world: World
+    world: World | Rounds
     seeds_max: int = SEEDS_MAX
 
     def put_back(self) -> AbstractContextManager[None]:
@@ -146,7 +189,10 @@ class Bug:
 
     def attempt(self, seed: int, *, broken: bool = True, excerpt: Excerpt | None = None) -> Run:
         """Run a seed or an excerpt, with the bug unless `broken` is false."""
-        with all_applied(self.patches if broken else ()):
+        patches = self.patches if broken else ()
+        if isinstance(self.world, Rounds):
+            return self.world.run_with(seed, patches)
+        with all_applied(patches):
             return self.world.run(seed, excerpt)
 
     def smallest(self, seed: int, *, runs_max: int) -> Excerpt | None:

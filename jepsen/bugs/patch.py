@@ -17,6 +17,7 @@ import zlib
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass
+from pathlib import Path
 from types import FunctionType, ModuleType
 
 PACKAGES = ("raft", "kvstore", "jepsen")
@@ -51,6 +52,14 @@ class Edit:
         finally:
             for holder, known_as in holders:
                 setattr(holder, known_as, original)
+
+    def write_to(self, root: Path) -> None:
+        """Edit a copy of the source tree, for other processes. The fragment must occur once in its whole module."""
+        path = root.joinpath(*self.where.partition(":")[0].split(".")).with_suffix(".py")
+        source = path.read_text()
+        if source.count(self.old) != 1:
+            raise StalePatch(f"{path.name}: {self.old!r} occurs {source.count(self.old)} times, expected once")
+        path.write_text(source.replace(self.old, self.new))
 
     def _patched(self, original: object, module: ModuleType) -> object:
         """Recompile the function with the edit, including its decorators."""
