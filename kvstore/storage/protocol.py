@@ -51,6 +51,15 @@ class NodeIdentity(msgspec.Struct, array_like=True, frozen=True):
     cluster_version: str = ""  # the highest that this node has learned; "" = none yet
 
 
+class Loss(msgspec.Struct, array_like=True, frozen=True):
+    """The entries of [since, until) are applied without this record (replica/losses.py)."""
+
+    key: bytes  # full, with its plane
+    size: int  # of its value, as far as it is known
+    since: int
+    until: int = 0  # 0 = the loss has not ended
+
+
 class ReplicaIdentity(msgspec.Struct, array_like=True, frozen=True):
     """Identifies the local replica of a group. Written before the replica's first message.
 
@@ -64,6 +73,8 @@ class ReplicaIdentity(msgspec.Struct, array_like=True, frozen=True):
 
     `absorbed_by`, `absorbed_at`: for a merge source, the target group and the index of the merge in its log. Until the
     target is flushed up to that index, a crash restores both shards.
+
+    `empty_from`: learners with this or a higher id have never been sent a whole snapshot. 0 if any may have been.
     """
 
     replica_id: int
@@ -73,6 +84,8 @@ class ReplicaIdentity(msgspec.Struct, array_like=True, frozen=True):
     born_at: int = 0
     absorbed_by: int = 0
     absorbed_at: int = 0
+    losses: tuple[Loss, ...] = ()
+    empty_from: int = 0
 
 
 class LogWrite(msgspec.Struct, gc=False):
@@ -163,6 +176,10 @@ class BlindPut(msgspec.Struct, gc=False):
             return Record(self.value, self.mod_revision, self.create_revision, self.version)
         return Record(self.value, self.mod_revision, below.create_revision, below.version + self.version)
 
+    def on_flushed(self, below: Record | None) -> Record:
+        """`on`, for a put that a flush may have stored meanwhile, in place of a damaged record."""
+        return below if below is not None and below.mod_revision == self.mod_revision else self.on(below)
+
 
 Held = Record | BlindPut | None
 """A memtable value, also used as the undo record of a change. None is a tombstone."""
@@ -198,6 +215,7 @@ class ShardChange:
     sessions: Mapping[bytes, bytes | None] = field(default_factory=dict)
     start: bytes = b""
     end: bytes = b""
+    is_only_copy: bool = False  # see `StateStore.take_damaged`
 
 
 @dataclass(frozen=True, slots=True)
@@ -262,6 +280,15 @@ class StateStore(Protocol):
     def exists(self, key: bytes) -> bool:
         """Whether `get` would find a record, without reading it."""
 
+    def every_key(self, start: bytes, end: bytes, *, reverse: bool = False) -> Iterator[bytes]:
+        """The keys of [start, end) for which `get` may find a record or damage. Use it up before the next write."""
+
+    def stored_size(self, key: bytes) -> int | None:
+        """The size that a damaged record's value appears to have, or None if the inventory does not list it."""
+
+    def is_unflushed(self, key: bytes) -> bool:
+        """Whether a flush will replace the record on disk, and with it any damage that reads of the key meet."""
+
     def put(self, key: bytes, record: Record) -> Held: ...
     def put_blind(self, key: bytes, value: bytes, revision: int) -> Held:
         """Write the key's next version without reading the previous one from disk."""
@@ -304,6 +331,9 @@ class StateStore(Protocol):
     def sessions(self, group: int) -> Mapping[bytes, bytes]:
         """All flushed sessions of the shard; read once when the shard is loaded."""
 
+    def every_session(self, group: int) -> dict[bytes, bytes | None]:
+        """Like `sessions`, with None for those that are damaged."""
+
     def some_sessions(self, group: int, *, after: bytes, count: int) -> dict[bytes, bytes]:
         """Return up to `count` sessions after `after` (empty for the first), in order; fewer if they are large.
 
@@ -343,7 +373,8 @@ class StateStore(Protocol):
     def take_damaged(self) -> list[bytes]:
         """Return and clear the full keys whose blind puts a flush could not resolve.
 
-        Their previous records were damaged, so they cannot be read until they are written again.
+        Their previous records were damaged. In a shard's only copy they begin again at version 1. Elsewhere they
+        cannot be read until they are written again.
         """
 
     def write_frozen(self, changes: Mapping[int, ShardChange], done: Done, *, drop: Sequence[int] = ()) -> None:

@@ -9,7 +9,8 @@ from __future__ import annotations
 
 from bisect import bisect_left
 from collections.abc import Iterator
-from itertools import islice
+from heapq import merge
+from itertools import groupby, islice, takewhile
 from operator import itemgetter
 from typing import Any
 from zlib import crc32
@@ -211,11 +212,31 @@ class Reader:
         if key < self.listed_to:
             raise self.layout.differs(key, "is not in the inventory")
 
+    def every_key(self, low: bytes, high: bytes, *, reverse: bool = False) -> Iterator[bytes]:
+        """The keys of [low, high) that LMDB or the inventory has, whether or not they agree."""
+        if low >= high:
+            return
+        step = -1 if reverse else 1
+        listed = (
+            key for block, first, last in self._spans(low, high, reverse) for key in block.keys[first:last][::step]
+        )
+        try:
+            stored = map(_KEY, self._seek_back(high) if reverse else self.stored(low, high, values=False))
+            yield from map(_KEY, groupby(merge(takewhile(low.__le__, stored), listed, reverse=reverse)))
+        except lmdb.Error as error:
+            raise self.layout.broken(error) from error
+
     def listed(self, low: bytes, high: bytes) -> Iterator[Pair]:
         """The keys of [low, high) and their checksums, according to the inventory alone."""
         for block, first, last in self._spans(low, high, False):
             for at in range(first, last):
                 yield block.keys[at], block.checksum_at(at)
+
+    def unverified(self, key: bytes) -> bytes | None:
+        try:
+            return self.txn.get(key)
+        except lmdb.Error as error:
+            raise self.layout.broken(error) from error
 
     def stored(self, low: bytes, high: bytes, *, values: bool = True) -> Iterator[Pair]:
         """The pairs of [low, high) according to LMDB alone. Without `values`, the records are empty."""

@@ -159,9 +159,13 @@ class FlushJob:
                     except FileDamaged:
                         raise
                     except DamagedRecord:
-                        self._store_unresolved(txn, key, record)
-                        continue
-                    record = data[key] = record.on(below)
+                        self.damaged.append(without_plane(key))
+                        if key < start or not self.changes[group].is_only_copy:
+                            _store_unresolved(txn, key, record)
+                            continue
+                        old, record = unverified(place), record.on(None)  # not in `data`: it is not durable yet
+                    else:
+                        record = data[key] = record.on(below)
                 else:
                     old = unverified(place)  # only its size matters
                 raw = None if record is None else records.encode_data(stored, record)
@@ -179,17 +183,6 @@ class FlushJob:
                     some = []
         yield some
 
-    def _store_unresolved(self, txn: StateWriter, key: bytes, put: BlindPut) -> None:
-        """Store a blind put as a damaged record, since its version depends on one that cannot be read.
-
-        That record must go: a later repair of the file could find it intact, and it would then hide the put.
-        """
-        self.damaged.append(without_plane(key))
-        stored = DATA + key
-        raw = records.encode_data(stored, put.on(None))
-        long_keys.put(txn, stored, raw[:-1] + bytes((raw[-1] ^ 0xFF,)))
-        txn.mark_damaged(locate(stored))
-
     def _write_run(self, txn: StateWriter, checkpoint: Callable[[], None]) -> None:
         part: list[Stored] = []
         number = size = 0
@@ -206,6 +199,17 @@ class FlushJob:
                 part, size = [], 0
             checkpoint()
         _put_part(txn, number, part)
+
+
+def _store_unresolved(txn: StateWriter, key: bytes, put: BlindPut) -> None:
+    """Store a blind put as a damaged record, since its version depends on one that cannot be read.
+
+    That record must go: a later repair of the file could find it intact, and it would then hide the put.
+    """
+    stored = DATA + key
+    raw = records.encode_data(stored, put.on(None))
+    long_keys.put(txn, stored, raw[:-1] + bytes((raw[-1] ^ 0xFF,)))
+    txn.mark_damaged(locate(stored))
 
 
 def _grown_by(image: ShardImage, grown: int) -> ShardImage:

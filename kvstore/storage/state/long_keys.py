@@ -111,12 +111,33 @@ def iterate(
     return _walk(txn, low, high, reverse, values, b"", 0)
 
 
+def every_key(txn: Reader, low: bytes, high: bytes, *, reverse: bool) -> Iterator[bytes]:
+    """`Reader.every_key`, with undivided keys."""
+    for key in txn.every_key(*_own_bounds(low, high), reverse=reverse):
+        if len(key) <= HEAD_BYTES:
+            yield key
+        else:
+            for inner in every_key(txn, *_inner_bounds(key, low, high), reverse=reverse):
+                yield key[:HEAD_BYTES] + inner[_NODE_BYTES:]
+
+
+def _own_bounds(low: bytes, high: bytes) -> tuple[bytes, bytes]:
+    """The range's keys and links at this level."""
+    return low if len(low) <= HEAD_BYTES else _link(low), high if len(high) <= HEAD_BYTES else prefix_end(_link(high))
+
+
+def _inner_bounds(link: bytes, low: bytes, high: bytes) -> tuple[bytes, bytes]:
+    """The part of the range in the link's node."""
+    head, node = link[:HEAD_BYTES], _node(link)
+    inner_low = node + low[HEAD_BYTES:] if low.startswith(head) else node
+    return inner_low, node + high[HEAD_BYTES:] if high.startswith(head) else prefix_end(node)
+
+
 def _walk(
     txn: Reader, low: bytes, high: bytes, reverse: bool, values: bool, prefix: bytes, node_bytes: int
 ) -> Iterator[tuple[bytes, bytes]]:
     """Iterate within one node. The first `node_bytes` of its keys stand for `prefix`."""
-    first = low if len(low) <= HEAD_BYTES else _link(low)
-    end = high if len(high) <= HEAD_BYTES else prefix_end(_link(high))
+    first, end = _own_bounds(low, high)
     if values:
         pairs: Iterator[tuple[bytes, bytes]] = txn.pairs(first, end, reverse=reverse)
     else:
@@ -129,6 +150,4 @@ def _walk(
         path = prefix + head[node_bytes:]
         if txn.first_key(node, prefix_end(node)) is None:
             raise DamagedRecord(f"the keys that start with {path!r} are lost", data_key=without_plane(path[1:]))
-        inner_low = node + low[HEAD_BYTES:] if low.startswith(head) else node
-        inner_high = node + high[HEAD_BYTES:] if high.startswith(head) else prefix_end(node)
-        yield from _walk(txn, inner_low, inner_high, reverse, values, path, len(node))
+        yield from _walk(txn, *_inner_bounds(key, low, high), reverse, values, path, len(node))

@@ -77,7 +77,7 @@ class LayeredView:
         for layer in self._layers:
             held = layer.get(key, ABSENT)
             if isinstance(held, BlindPut):
-                record = held.on(record)
+                record = held.on_flushed(record)
             elif held is not ABSENT:
                 record = held
         return record

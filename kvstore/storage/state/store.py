@@ -16,6 +16,8 @@ import sys
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from functools import partial
+from heapq import merge
+from itertools import groupby
 from pathlib import Path
 from types import MappingProxyType
 from typing import Any
@@ -25,9 +27,10 @@ import lmdb
 from kvstore.base.errors import DamagedRecord
 from kvstore.base.key_ranges import prefix_end
 from kvstore.base.limits import KIB, LMDB_MAP_BYTES, MIB, RECORD_CACHE_BYTES
-from kvstore.storage import records
+from kvstore.storage import records, reduced
 from kvstore.storage.defrag import DefragJob
 from kvstore.storage.directory import STATE, DataDirectory
+from kvstore.storage.errors import FileDamaged
 from kvstore.storage.held_path import HeldPath
 from kvstore.storage.inspection import Inspections
 from kvstore.storage.inventory.blocks import STATE_LAYOUT
@@ -69,7 +72,7 @@ from kvstore.storage.state.jobs import (
     StateWork,
 )
 from kvstore.storage.state.live_keys import live_keys
-from kvstore.storage.state.long_keys import HEAD_BYTES, locate
+from kvstore.storage.state.long_keys import HEAD_BYTES, every_key, locate
 from kvstore.storage.state.memtable import MemTable
 from kvstore.storage.state.range_view import LayeredView
 from kvstore.storage.state.record_cache import RecordCache
@@ -334,6 +337,22 @@ class EnvStateStore(ABC):
         """Raises DamagedRecord."""
         return self._counts.count(start, end, limit)
 
+    def every_key(self, start: bytes, end: bytes, *, reverse: bool = False) -> Iterator[bytes]:
+        flushed = (key[len(DATA) :] for key in every_key(self._txn, DATA + start, DATA + end, reverse=reverse))
+        layers = merge(flushed, *self._tables.every_key(start, end, reverse=reverse), reverse=reverse)
+        return (key for key, _ in groupby(layers))
+
+    def stored_size(self, key: bytes) -> int | None:
+        place = locate(DATA + key)
+        if place < self.listed_to and not any(self._txn.listed(place, place + b"\0")):
+            return None
+        raw = self._txn.unverified(place) or b""
+        whole = reduced.parse(place, raw)
+        return max(0, records.data_bytes(b"", whole.size if whole else len(raw)))
+
+    def is_unflushed(self, key: bytes) -> bool:
+        return any(key in table.data for table in (self._tables.frozen, self._tables.active) if table is not None)
+
     def _walk(self, start: bytes, end: bytes, limit: int) -> tuple[int, bytes | None]:
         live, last = self.live_keys(start, end, limit=limit)
         return len(live), last
@@ -361,6 +380,19 @@ class EnvStateStore(ABC):
         return {
             key[len(prefix) :]: records.unseal(key, raw) for key, raw in _iterate(self._txn, prefix, session_end(group))
         }
+
+    def every_session(self, group: int) -> dict[bytes, bytes | None]:
+        """Raises FileDamaged."""
+        prefix = session_prefix(group)
+        found: dict[bytes, bytes | None] = {}
+        for key in self._txn.every_key(prefix, session_end(group)):
+            try:
+                found[key[len(prefix) :]] = records.unseal(key, self._txn.get(key) or b"")
+            except FileDamaged:
+                raise
+            except DamagedRecord:
+                found[key[len(prefix) :]] = None
+        return found
 
     def some_sessions(self, group: int, *, after: bytes, count: int) -> dict[bytes, bytes]:
         """Raises DamagedRecord."""

@@ -8,7 +8,7 @@ Invariant: a flush never overwrites an install or destruction that began after i
 from __future__ import annotations
 
 from bisect import bisect_left, bisect_right
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterator, Mapping
 
 from kvstore.storage.keys import DATA
 from kvstore.storage.planes import plane_ranges
@@ -51,11 +51,15 @@ class Tables:
         below = frozen.data.get(key, ABSENT) if frozen is not None else ABSENT
         if type(below) is BlindPut:
             assert frozen is not None
-            below = frozen.data[key] = below.on(self._find(key))
+            below = frozen.data[key] = below.on_flushed(self._find(key))
         above = self.active.data.get(key, ABSENT)
         if type(above) is BlindPut:
             above = self.active.data[key] = above.on(self._find(key) if below is ABSENT else below)
         return below if above is ABSENT else above
+
+    def every_key(self, start: bytes, end: bytes, *, reverse: bool) -> list[Iterator[bytes]]:
+        """For each table, its keys of [start, end) in order, including those of tombstones."""
+        return [_keys_of(table, start, end, reverse) for table in (self.frozen, self.active) if table is not None]
 
     def freeze(self) -> None:
         assert self.frozen is None, "freeze while a flush is in progress"
@@ -195,6 +199,16 @@ class Tables:
         if not bounds:
             return dirty, None
         return dirty, max(bounds) if reverse else min(bounds)
+
+
+def _keys_of(table: MemTable, start: bytes, end: bytes, reverse: bool) -> Iterator[bytes]:
+    count, complete = 4, start >= end
+    while not complete:
+        keys, complete = table.window(start, end, count=count, reverse=reverse)
+        yield from reversed(keys) if reverse else keys
+        if not complete:
+            start, end = (start, keys[0]) if reverse else (keys[-1] + b"\0", end)
+            count = min(4 * count, LOOKED_KEYS_MAX)
 
 
 def _examined(start: bytes, end: bytes, bound: bytes | None, reverse: bool) -> tuple[bytes, bytes]:
