@@ -150,6 +150,8 @@ def advance(executor: Executor, deletion: Deletion) -> Deletion:
     step.run()
     executor.log, executor.revision = None, current
     deletion = replace(deletion, sweeps=tuple(step.sweeps), intents=step.intents, counts=tuple(step.counts))
+    if not log.complete:  # it has deleted a lost record
+        return without_history(deletion)
     return _with_part(executor, deletion, log) if deletion.recorded and log.changes else deletion
 
 
@@ -178,7 +180,7 @@ def finish(executor: Executor, sessions: Sessions, deletion: Deletion) -> tuple[
     executor.locks.update(LOCK_ID, (), None)
     renumbered = Renumbered(executor.descriptor.id, revision, deletion.revision)
     for key in deletion.concurrent.puts if deletion.concurrent else ():
-        if (record := executor.store.get(executor.prefix + key)) is not None:
+        if (record := executor.store.get(executor.prefix + key)) is not None and record.version:  # not a stand-in
             executor.put_internal(executor.prefix + key, with_revision(record, renumbered))
             executor.leases.renumber(executor.prefix + key, revision)
     result = _completed(deletion.result, iter(deletion.counts), renumbered)

@@ -17,7 +17,7 @@ Source: Raft thesis, 6.3. See docs/state.md.
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping
 from heapq import heappop, heappush
 
 import msgspec
@@ -482,6 +482,9 @@ class Sessions:
             yield from session.load(record)
             self._count(session_id, session)
             self._file(session_id, session, session.oldest_issued() // SLICE_MS)
+
+    def drop_stored(self, session_ids: Iterable[bytes]) -> None:
+        self._changed.update(dict.fromkeys(session_ids))
 
     def dismantle(self) -> Iterator[None]:
         """Free a discarded table in steps. Sessions that may be shared are only dereferenced."""

@@ -8,7 +8,8 @@ Invariant: the timestamp never decreases.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from contextlib import contextmanager
 from typing import Final
 
 import msgspec
@@ -174,6 +175,11 @@ class ShardState:
         """Load the sessions not passed to `load`, in steps, before any other use. Raises DamagedRecord."""
         return self._sessions.load(sessions)
 
+    def drop_stored_sessions(self, sessions: Iterable[bytes]) -> None:
+        """Have the next flush delete sessions that could not be loaded."""
+        self._sessions.drop_stored(sessions)
+        self.dirty = True
+
     def dismantle(self) -> Iterator[None]:
         """Free memory in steps (`StateStore.free`) after the replica is removed."""
         return self._sessions.dismantle()
@@ -288,11 +294,11 @@ class ShardState:
 
     # -- apply
 
-    def apply_entry(self, index: int, term: int, stamp: int, writes: Sequence[DecodedWrite]) -> list[list[Result]]:
+    def apply_entry(self, index: int, term: int, stamp: int, writes: Iterable[DecodedWrite]) -> list[list[Result]]:
         """Apply the writes; return a list per write with one result per operation, in order.
 
-        On DamagedRecord or a failed assertion, none of the entry is applied. The caller stops the replica, which can
-        still be flushed at the previous entry.
+        On DamagedRecord or a failed assertion, none of the entry is applied, and the shard can still be flushed at the
+        previous one.
         """
         self._check_next(index, term)
         if self.merging is not None:  # frozen: not even sessions may change
@@ -328,6 +334,25 @@ class ShardState:
         if recorder.observer is not None:
             recorder.publish()
         return results
+
+    @contextmanager
+    def reading(self, view: ShardData) -> Iterator[None]:
+        """Access the store through this view of it (lost_records.py)."""
+        self._use(view)
+        try:
+            yield
+        finally:
+            self._use(self._store)
+
+    def _use(self, store: ShardData) -> None:
+        self._executor.store = store
+        self.timers.use(store)
+        self.leases.use(store)
+
+    def end_history(self) -> None:
+        """Keep no history up to and including the current entry's changes. Call during `apply_entry`."""
+        if self._executor.log is not None:
+            self._executor.log.complete = False
 
     def _skip_to(self, stamp: int) -> None:
         self._sessions.restart_ages(stamp, horizon=self._sessions.horizon(self.stamp))
@@ -650,12 +675,13 @@ class ShardState:
             self.applied_index, self.applied_term, conf_state, encode_meta(meta), self._flushed_bytes, blocks
         )
 
-    def change(self) -> ShardChange:
+    def change(self, *, is_only_copy: bool = False) -> ShardChange:
         """Return the changes to flush since the last call. Call in the same step as `store.freeze()`."""
         self.dirty = False
         self._frozen_bytes, self._executor.fresh_bytes = self._executor.fresh_bytes, 0
         self._cut_off.clear()
-        return ShardChange(self.image(), self._sessions.take_changes(), self.descriptor.start, self.descriptor.end)
+        shard = self.descriptor
+        return ShardChange(self.image(), self._sessions.take_changes(), shard.start, shard.end, is_only_copy)
 
     def grow(self, data_bytes: int) -> None:
         """Record the data growth measured while flushing the last `change`."""

@@ -34,6 +34,9 @@ class Timer(msgspec.Struct, frozen=True, gc=False):
             raise DamagedRecord(f"a timer record has {len(record.value)} bytes instead of {_RECORD.size}")
         return cls(*_RECORD.unpack(record.value))
 
+    def encode(self) -> Record:
+        return Record(_RECORD.pack(self.serial, self.duration_ms), 1, 1, 1)
+
     def deadline(self, timeline: Timeline, now: int) -> int:
         span = span_of(timeline, self.serial)
         return (now if span is None else min(now, span.start(self.serial))) + self.duration_ms
@@ -65,6 +68,9 @@ class Timers:
     @property
     def meta(self) -> TimersMeta | None:
         return TimersMeta(self.serial, self.elapsed) if self.serial else None
+
+    def use(self, store: ShardData) -> None:
+        self._store = store
 
     def begin_entry(self) -> None:
         self._before = (self.serial, self.elapsed)
