@@ -115,6 +115,7 @@ class NodeConfig:
     consistency_check_seconds: int = 21_600  # between two checks of a shard; 0 = only on demand
     scrub_seconds: float = 86_400  # the pause between two passes; 0 = no periodic scrub
     scrub_bytes_per_second: int = 4 * MIB  # so a pass over large files can take longer than the interval
+    accepted_losses: tuple[tuple[int, int], ...] = ()  # (shard, log index); see replica/losses.py
     defrag_seconds: float = 3_600  # the least pause between automatic defragmentations; 0 = only on a full disk
     slow_request_ms: int = 1_000  # slower requests are logged; 0 = off
     start_timeout_ms: int = 60_000  # time limit for bootstrapping or joining

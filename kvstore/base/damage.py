@@ -26,7 +26,7 @@ class Repair(StrEnum):
     WAITING = "waiting"  # for another replica to lead the shard with an intact copy
     CHECKING = "checking"  # a rewritten file lacks records, and the scrub is looking for their shards
     REBUILDING = "rebuilding"  # the replica is receiving its data again
-    NO_COPY = "no_copy"  # the shard has no other voter, so only a backup can help
+    NO_COPY = "no_copy"  # the shard has no other voter, so only a write of the key or a backup can help
     REBUILT = "rebuilt"  # the replica has received its data and votes again
     REMOVED = "removed"  # the damaged replica has left the node
     REWRITTEN = "rewritten"  # the file was written again from its intact records
@@ -97,6 +97,13 @@ class DiskHealth:
             self.findings.remove(next((one for one in self.findings if one.repair.is_done), self.findings[0]))
         self.on_change()
         return True
+
+    def describe(self, shard: int, detail: str) -> None:
+        """Replace the detail of the shard's unrepaired finding."""
+        for finding in self.unrepaired():
+            if finding.shard == shard and finding.detail != detail[:DETAIL_CHARACTERS_MAX]:
+                finding.detail = detail[:DETAIL_CHARACTERS_MAX]
+                self.on_change()
 
     def advance(self, finding: Finding, repair: Repair) -> None:
         if finding.repair != repair:

@@ -159,7 +159,7 @@ REASONS: Mapping[str, CodeInfo] = {
     "only_copy_damaged": replace(
         CODES[Code.UNAVAILABLE],
         meaning="The request needs a damaged record, and the shard has no other replica.",
-        hint="Run `kvctl doctor`: it names the damage, and says how to restore a backup.",
+        hint="Run `kvctl doctor`: it names the damaged keys. A plain put or delete heals a key.",
     ),
     "upgrade_pending": replace(
         CODES[Code.UNAVAILABLE],

@@ -105,7 +105,10 @@ class Flusher:
         began = environment.clock.perf()
         store.freeze()
         states = {replica.group: replica.state for replica in changed if replica.state is not None}
-        changes = {group: state.change() for group, state in states.items()}
+        changes = {
+            group: state.change(is_only_copy=self.core.replicas[group].losses.begin_flush(state))
+            for group, state in states.items()
+        }
         drop = self.merge_apply.to_drop()
 
         def written() -> None:
@@ -133,13 +136,17 @@ class Flusher:
             for replica in self.core.replicas.values():
                 if replica.state is not None and replica.state.descriptor.covers(key):
                     replica.report_damage(DamagedRecord(f"the data record {key!r} is damaged", data_key=key))
+                    if replica.group in changes and changes[replica.group].is_only_copy:
+                        replica.losses.on_healed(changes[replica.group].image.applied_index)
 
     def _on_flushed(self, replicas: list[Replica], changes: dict[int, ShardChange]) -> None:
         writes = []
         for replica in replicas:
+            image = changes[replica.group].image
             if self.core.replicas.get(replica.group) is not replica or replica.state is None:
                 continue
-            image = changes[replica.group].image
+            if replica.losses.on_flushed(image.applied_index):
+                self.environment.on_healed()
             known = replica.log.snapshot()
             if known is not None and known.index >= image.applied_index:
                 continue  # a snapshot was installed meanwhile, so the store skipped this image

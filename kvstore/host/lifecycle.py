@@ -23,6 +23,7 @@ from kvstore.host.merge_apply import MergeApply
 from kvstore.host.replica_factory import forget_log, make_lost, make_replica
 from kvstore.host.split_apply import SplitApply
 from kvstore.replica.environment import Environment
+from kvstore.replica.losses import OutcomeUnknown
 from kvstore.replica.membership import image_conf_state
 from kvstore.replica.replica import Replica
 from kvstore.state.history import History, Settings
@@ -159,7 +160,15 @@ class Lifecycle:
         if isinstance(damage, FileDamaged):
             raise damage
         if damage is not None:
-            replica.mark_corrupt(damage)
+            assert replica.state is not None
+            replica.report_damage(damage)
+            try:
+                replica.losses.require_only_copy(replica.state, damage)
+                replica.losses.load_intact_sessions(replica.state)
+            except DamagedRecord:
+                replica.stop_for_rebuild("damaged data on disk", witness=True)
+            except OutcomeUnknown as error:
+                replica.stop_for_rebuild(error.reason, witness=True)
         return replica
 
     # -- while running ---------------------------------------------------------------------------------------------

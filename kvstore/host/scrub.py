@@ -18,6 +18,7 @@ from functools import partial
 from typing import TypeVar
 
 from kvstore.base.limits import KIB
+from kvstore.host.damaged_names import DamagedNames
 from kvstore.host.driver import HostDriver
 from kvstore.replica.replica import Replica
 from kvstore.storage.errors import FileDamaged
@@ -55,10 +56,10 @@ class Scrubber:
         self._log, self._state = log, state
         self._wanted = asyncio.Event()  # a pass that begins after this moment
         self._is_urgent = False  # the running pass holds rebuilds back
-        self._seen: set[int] = set()  # groups in which this pass has found damage
+        self._seen: dict[int, DamagedNames] = {}  # by group: the damage that this pass has found
         self._damaged_values: set[bytes] = set()  # that this pass has found
         self._health.scrub.protected = state.listed_to == END
-        self._repairs.on_damage = self.suspect
+        self._repairs.on_damage = self._environment.on_healed = self.suspect
         self._repairs.on_repaired = self._wanted.set
         if suspect or self._health.unrepaired():
             self.suspect()
@@ -118,7 +119,9 @@ class Scrubber:
                 position = await self._check_records(inspections, position)
         if self._damaged_values and not self._seen and not self._environment.disk_full:
             await self._recount_values()
-        self._repairs.found_intact([group for group in known if group not in self._seen])
+        if self._environment.work.damaged:  # taken later, a report would keep the finding open, and start no pass
+            await asyncio.sleep(2 * self._environment.config.tick_ms / 1_000)
+        self._conclude(known)
         if not self._wanted.is_set():
             self._repairs.files_suspect = False
         if not self._health.unrepaired():
@@ -126,6 +129,15 @@ class Scrubber:
                 store.inspections.discard_damaged_file()
         self._health.scrub.protected = self._state.listed_to == END
         self._health.on_scrubbed()
+
+    def _conclude(self, known: list[int]) -> None:
+        """`known`: the groups that had damage when the pass began. An only copy's finding says what is left to heal."""
+        self._repairs.found_intact([group for group in known if group not in self._seen])
+        for group, replica in self._replicas.items():
+            if group in self._seen and replica.is_only_voter:
+                self._health.describe(group, self._seen[group].text())
+            elif group not in self._seen and replica.state is not None and not replica.failed:
+                replica.losses.end_all(replica.state)
 
     async def _recount_values(self) -> None:
         """Repair what belongs to no shard: the counts of shared values, and values that no record names."""
@@ -220,7 +232,7 @@ class Scrubber:
         elif not key.startswith((COUNTS, VALUE)):  # the records that name a value are reported instead
             for replica in replicas.values():
                 if _needs(replica, head):
-                    self._seen.add(replica.group)
+                    self._seen.setdefault(replica.group, DamagedNames()).add(head)
                     is_new |= self._repairs.report(replica, error)
         if is_new:
             self._environment.metrics.damaged_records += 1

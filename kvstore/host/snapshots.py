@@ -218,6 +218,15 @@ class Snapshots:
         flushed = replica.log.snapshot()
         return flushed is not None and peer.match < flushed.index
 
+    async def _release(self, replica: Replica, index: int) -> None:
+        """Call before the receiver can install a snapshot, after which the sender is no longer the only copy."""
+        allowed: asyncio.Future[bool] = asyncio.get_running_loop().create_future()
+        if replica.state is None or self.core.replicas.get(replica.group) is not replica:
+            raise SnapshotLost("the replica was removed")
+        replica.losses.release(replica.state, index, allowed.set_result)
+        if not await asyncio.wait_for(asyncio.shield(allowed), RESUME_SECONDS):
+            raise SnapshotLost("later entries were applied without a damaged record")
+
     async def _stream(self, replica: Replica, message: Message, node: str, reader: SnapshotReader) -> bool:
         """Return whether the receiver installed the snapshot."""
         header = reader.header
@@ -240,7 +249,9 @@ class Snapshots:
                 raise SnapshotLost("the keyspace was deleted")
             if replica.log.first_index() > index + 1:
                 raise SnapshotLost("the log entries that follow the snapshot have been compacted")
-            return reader.chunk(number)
+            if (chunk := reader.chunk(number)) is None:
+                await self._release(replica, index)
+            return chunk
 
         installed = False
         logger.info("group %d: sending snapshot at index %d to replica %d", replica.group, index, message.to_id)

@@ -19,15 +19,13 @@ from msgspec.structs import replace
 from kvstore.base.errors import DamagedRecord
 from kvstore.base.limits import MIB
 from kvstore.base.pool import BULK
-from kvstore.replica.countdown import DAMAGED_RETRY_MS, LOAD_STEP, Countdown
+from kvstore.replica.countdown import LOAD_STEP, Countdown
 from kvstore.replica.environment import Environment
-from kvstore.replica.footprints import read_key, read_lease
 from kvstore.replica.maintainer import FULL_DISK, FULL_DISK_HISTORY_MS
 from kvstore.replica.replica import Replica
-from kvstore.replica.timer_queue import Running, TimerQueue
+from kvstore.replica.timer_queue import Running
 from kvstore.state.maintenance import Checkpoint, Compact, Expire, ExpireLeases
 from kvstore.state.shard import ShardState
-from kvstore.storage.protocol import StateStore
 
 WORK_PER_MS = 50  # the budget, in expired keys
 LOADED_PER_WORK = 4  # loading this many timers counts as one
@@ -137,10 +135,7 @@ class Upkeep:
             self._work_left -= 1
             replica = self._replicas.get(group)
             if replica is not None and replica.state is not None and not (replica.failed or replica.installing):
-                try:
-                    self._visit(replica, replica.state, now_ms)
-                except DamagedRecord as error:
-                    replica.mark_corrupt(error)
+                self._visit(replica, replica.state, now_ms)
         if groups:
             self._turns[keyspace] = groups
 
@@ -243,8 +238,7 @@ class Upkeep:
             return False
         if not self._is_due(replica, queue.earliest(), now_ms):
             return True
-        taken = queue.take(now_ms, EXPIRE_KEYS_MAX)
-        due = self._intact(replica, queue, read_key, now_ms, taken)
+        due = queue.take(now_ms, EXPIRE_KEYS_MAX)
         retry_at = now_ms + LOCKED_RETRY_MS if state.locks.parts else None  # expiry skips locked keys
 
         value_bytes = self._value_bytes(due)
@@ -262,7 +256,7 @@ class Upkeep:
             self._is_due(replica, now_ms + 1, now_ms)
             return False
         self._wanted[replica.group] = None  # continue after the other shards
-        return len(taken) < EXPIRE_KEYS_MAX and self._may_expire(replica, now_ms)
+        return len(due) < EXPIRE_KEYS_MAX and self._may_expire(replica, now_ms)
 
     def _may_expire(self, replica: Replica, now_ms: int) -> bool:
         """If not, the replica is visited again when that may have changed."""
@@ -276,7 +270,10 @@ class Upkeep:
 
     def _value_bytes(self, due: list[Running]) -> int:
         """An estimate from the first key."""
-        record = self._environment.state_store.get(due[0][1]) if due else None
+        try:
+            record = self._environment.state_store.get(due[0][1]) if due else None
+        except DamagedRecord:  # its expiry meets the damage too
+            return 0
         return len(due) * len(record.value) if record else 0
 
     def _note_behind(self, replica: Replica, now_ms: int) -> None:
@@ -290,33 +287,12 @@ class Upkeep:
         if state.holds_expiry:
             return
         if maintainer.pending(ExpireLeases) < EXPIRES_PENDING_MAX and self._is_due(replica, leases.due_at(), now_ms):
-            intact = partial(self._intact, replica, leases.countdown.queue, read_lease, now_ms)
-            taken, by_grace = leases.take_due(now_ms, EXPIRE_KEYS_MAX, intact)
+            taken, by_grace = leases.take_due(now_ms, EXPIRE_KEYS_MAX)
             for grace_ms, timers in by_grace.items():
                 step = ExpireLeases([(key, serial) for _, key, serial in timers], grace_ms)
                 maintainer.stage(state, step, partial(leases.countdown.queue.put_back, timers))
             self._work_left -= LEASE_COST * taken
             self._wanted[replica.group] = None
-
-    def _intact(
-        self,
-        replica: Replica,
-        queue: TimerQueue,
-        read: Callable[[StateStore, bytes], None],
-        now_ms: int,
-        due: list[Running],
-    ) -> list[Running]:
-        """The timers whose expiry would not stop a replica with known damage. The others are postponed."""
-        if not replica.has_damage:
-            return due
-        intact = []
-        for timer in due:
-            try:
-                read(self._environment.state_store, timer[1])
-                intact.append(timer)
-            except DamagedRecord:
-                queue.put_back([timer], now_ms + DAMAGED_RETRY_MS)
-        return intact
 
     def _checkpoint(self, replica: Replica, state: ShardState, countdown: Countdown, now_ms: int) -> None:
         maintainer = replica.maintainer

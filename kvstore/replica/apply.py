@@ -10,6 +10,7 @@ Invariant: the commit index is persisted soon after a membership change, split o
            a lost majority (kvstore/recovery) truncates a log at such an entry unless it is known to be committed.
 Invariant: an entry that was proposed here over DELAY_MS ago begins no new wait for a slice, however large it is.
 Invariant: a follower applies no writes while the memory tables are full. Its log still grows, on disk.
+Invariant: an entry that meets a damaged record stops the replica, unless it is the shard's only copy (losses.py).
 Invariant: an assertion that fails here stops only this replica. It would recur on every node at every restart.
 """
 
@@ -25,6 +26,7 @@ from kvstore.operations import Failure, Result
 from kvstore.replica import large_results, read_path
 from kvstore.replica.admission import DELAY_MS
 from kvstore.replica.loading import Loading
+from kvstore.replica.losses import OutcomeUnknown, Postponed
 from kvstore.replica.membership import ConfContext, changed_descriptor, decode_context
 from kvstore.replica.merges import HandOver, apply_merge_step
 from kvstore.replica.proposals import ProposedEntry
@@ -107,6 +109,11 @@ class Applier:
                 replica.raw.applied_to(committed.popleft().index)
                 if replica.lock_waits.waiters or (state is not None and state.locks.size):
                     read_path.follow_locks(replica)
+        except Postponed:
+            environment.work.unflushed[replica.group] = None
+        except OutcomeUnknown as error:
+            replica.stop_for_rebuild(error.reason, witness=True)
+            return
         except (AssertionError, DamagedRecord) as error:
             applied = replica.state.applied_index if replica.state else 0
             logger.exception("group %d: apply failed after index %d; stopping the replica", replica.group, applied)
@@ -169,10 +176,17 @@ class Applier:
         environment, releases, deletion = replica.environment, state.locks.releases, state.deletion
         began_ms = environment.clock.boot_ms() if own is not None and _is_heavy(own, state) else None
         try:
-            answers = state.apply_entry(entry.index, entry.term, stamp, writes)
+            if replica.log.identity.losses:
+                answers = replica.losses.apply(state, entry, stamp, writes, replica.report_damage, is_new=bool(own))
+            else:
+                try:
+                    answers = state.apply_entry(entry.index, entry.term, stamp, writes)
+                except DamagedRecord as error:
+                    replica.losses.require_only_copy(state, error)
+                    answers = replica.losses.apply(state, entry, stamp, writes, replica.report_damage, is_new=bool(own))
         except BaseException:
             if own is not None:
-                replica.proposals.put_back(own)  # stopping the replica then reports an unknown outcome
+                replica.proposals.put_back(own)  # for the next attempt, or to report an unknown outcome
             raise
         replica.stamps.on_applied(state.stamp, environment.slow.iteration_ms, state.corrected.stamp)
         if not replica.stamps.is_bounded:

@@ -14,6 +14,7 @@ from contextlib import contextmanager
 from kvstore.base.errors import DamagedRecord, OnlyCopyDamaged, ReplicaStopped
 from kvstore.replica.replica import Replica
 from kvstore.storage.errors import FileDamaged
+from kvstore.storage.planes import PLANES
 from kvstore.wire.stream import Refused
 
 
@@ -46,5 +47,9 @@ def _for_caller(replica: Replica, error: DamagedRecord) -> ReplicaStopped:
     group = replica.group
     if not replica.is_only_voter:
         return ReplicaStopped(f"this node's copy of shard {group} is damaged; try another node, or run `kvctl doctor`")
-    kind = ReplicaStopped if isinstance(error, FileDamaged) else OnlyCopyDamaged  # a rewrite may recover the record
+    environment, key = replica.environment, error.data_key
+    is_replaced = key is not None and any(environment.state_store.is_unflushed(one + key) for one in (b"", *PLANES))
+    environment.flush_wanted |= is_replaced
+    # A retry can succeed after the file's rewrite, or after that flush.
+    kind = ReplicaStopped if isinstance(error, FileDamaged) or is_replaced else OnlyCopyDamaged
     return kind(f"the only copy of shard {group} is damaged; run `kvctl doctor`")

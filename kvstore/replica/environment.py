@@ -160,6 +160,7 @@ class Environment:
     # What waits for the host
     work: WorkLists = field(default_factory=WorkLists)
     flush_wanted: bool = False  # set by anything that waits for a flush; host/flush starts one at the next tick
+    on_healed: Callable[[], None] = lambda: None  # a flush has replaced a damaged record; set by host/scrub
 
     # Memory that replicas share
     crowded_bytes: int = 0  # of the small writes that were admitted since the memory table had room for bulk ones

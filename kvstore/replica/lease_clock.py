@@ -15,9 +15,10 @@ Invariant: an outage never moves a deadline earlier, nor further than one TTL be
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
+from contextlib import suppress
 from typing import NamedTuple
 
-from kvstore.base.errors import KVError, QuotaExceeded, TooLarge
+from kvstore.base.errors import DamagedRecord, KVError, QuotaExceeded, TooLarge
 from kvstore.base.pool import SMALL
 from kvstore.operations import Mutation
 from kvstore.operations.leases import SHARD_LEASES_MAX, GrantLease
@@ -177,14 +178,12 @@ class LeaseClock:
         earliest = self.countdown.queue.earliest()
         return None if earliest is None else max(earliest, min(self._hold_until, earliest + HOLD_MS_MAX))
 
-    def take_due(
-        self, now_ms: int, limit: int, select: Callable[[list[Running]], list[Running]] = list
-    ) -> tuple[int, dict[int, list[Running]]]:
+    def take_due(self, now_ms: int, limit: int) -> tuple[int, dict[int, list[Running]]]:
         """Take due timers and start the sweeps among them. Return their number, and the others by the grace in
-        milliseconds that they get. `select` may put some back. Raises DamagedRecord."""
+        milliseconds that they get."""
         due = self.countdown.queue.take(now_ms - HOLD_MS_MAX if now_ms < self._hold_until else now_ms, limit)
         by_grace: dict[int, list[Running]] = {}
-        for running in select(due):
+        for running in due:
             if running[1].endswith(SWEEP):
                 self._sweep(running)
             else:
@@ -195,9 +194,10 @@ class LeaseClock:
     def _last_chance(self, running: Running) -> int:
         deadline, home, serial = running
         leases = self._state.leases
-        if self._outages and (timer := leases.timers.get(home)) and (lease := leases.at(home)):
-            started = deadline - timer.duration_ms
-            deadline = extended_deadline(self._outages, started=started, deadline=deadline, ttl_ms=lease.ttl_ms)
+        with suppress(DamagedRecord):  # its expiry meets the damage too
+            if self._outages and (timer := leases.timers.get(home)) and (lease := leases.at(home)):
+                started = deadline - timer.duration_ms
+                deadline = extended_deadline(self._outages, started=started, deadline=deadline, ttl_ms=lease.ttl_ms)
         return max(deadline, self._grace_until) if serial <= self._grace_serial else deadline
 
     def _sweep(self, running: Running) -> None:

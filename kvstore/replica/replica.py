@@ -44,6 +44,7 @@ from kvstore.replica.large_results import NO_ROOM, LargeResults
 from kvstore.replica.lease_clock import LeaseClock
 from kvstore.replica.loading import Loading
 from kvstore.replica.lock_waits import LockWaits
+from kvstore.replica.losses import Losses
 from kvstore.replica.maintainer import FULL_DISK, Maintainer
 from kvstore.replica.membership import was_removed
 from kvstore.replica.proposals import Proposals
@@ -78,9 +79,9 @@ class Replica:
     __slots__ = (
         "__dict__", "_deposed_at_ms", "_freezing", "_held_at_ms", "_leader_term", "_led", "_probes", "_route_touched",
         "_routed", "bulk_reads", "committed", "condition", "countdown", "environment", "failed", "group", "healing",
-        "installing", "large_results", "leaders_seen", "lease_clock", "loading", "lock_waits", "log", "maintainer",
-        "node_of", "on_empty_entry", "operations_read", "peers_gone", "proposals", "raw", "reads", "removed",
-        "removed_at_ms", "replica_id", "settled_as", "splits", "stamps", "starting", "state",
+        "installing", "large_results", "leaders_seen", "lease_clock", "loading", "lock_waits", "log", "losses",
+        "maintainer", "node_of", "on_empty_entry", "operations_read", "peers_gone", "proposals", "raw", "reads",
+        "removed", "removed_at_ms", "replica_id", "settled_as", "splits", "stamps", "starting", "state",
     )  # fmt: skip
 
     countdown: Countdown  # exists once there is a state
@@ -113,6 +114,7 @@ class Replica:
         self.reads = Reads(prefix=context_prefix, timeout_scale=environment.config.timeout_scale)
         self.bulk_reads = BulkReads(environment)
         self.healing = Healing(log.identity)
+        self.losses = Losses(group, raw, log, environment)
         self.stamps = StampClock(0 if state is None else state.stamp, environment.clock.boot_ms())
         self.node_of: dict[int, str] = {}  # replica id -> node id, from the descriptor and from message senders
         self.condition = Condition.SOUND  # only `on_event` changes it
@@ -331,7 +333,11 @@ class Replica:
             work, kind, is_estimate = count, _PLAIN, False
         else:
             is_estimate = self._probes.refill(now_ms) < 0
-            work = weigh(operations, environment.state_store, state.descriptor, self._probes)
+            try:
+                work = weigh(operations, environment.state_store, state.descriptor, self._probes)
+            except DamagedRecord as error:
+                self.losses.require_only_copy(state, error)
+                work = count
             kind = traits.least_urgent(operations)
         cost = work + size // COST_BYTES
         lane = lane_of(kind, cost, size)
@@ -339,7 +345,10 @@ class Replica:
             self.proposals.backlog.count_towards(keyspace)
         heavy = work > HEAVY_COST and lane == BULK and work - traits.count(operations) > HEAVY_COST
         if kind is not _PLAIN and state.leases.has_keys:
-            heavy = heavy or state.leases.most_deleted(operations) > HEAVY_COST
+            try:
+                heavy = heavy or state.leases.most_deleted(operations) > HEAVY_COST
+            except DamagedRecord as error:
+                self.losses.require_only_copy(state, error)
         if (refused := self._check_capacity(frame, operations, work, lane, heavy, is_estimate)) is not None:
             if (known := self._known_answer(frame, operations)) is None and refused.code == Code.OVERLOADED:
                 environment.metrics.proposals_dropped += count

@@ -19,7 +19,6 @@ from kvstore.operations.codec import first_priority, first_traits
 from kvstore.replica import read_path
 from kvstore.replica.backlog import lane_of
 from kvstore.replica.direct_reads import refuse_damaged
-from kvstore.replica.footprints import read_footprints
 from kvstore.replica.replica import Replica
 from kvstore.replica.requests import ReplyTo, refusal
 from kvstore.wire.stream import KEY_WRITES, LINEARIZABLE, Mutate, Read, Refused
@@ -27,9 +26,7 @@ from kvstore.wire.stream import KEY_WRITES, LINEARIZABLE, Mutate, Read, Refused
 
 def stage_write(host: HostDriver, replica: Replica, frame: Mutate, operations: list[Mutation], reply: ReplyTo) -> None:
     try:
-        if replica.has_damage and replica.is_leader:
-            read_footprints(replica, operations)
-        elif not frame.session:
+        if not frame.session:
             _read_ahead(replica, operations)
         request = replica.stage_write(frame, operations, reply)
     except DamagedRecord as error:  # met before the write was queued, so even one without a session can be repeated
@@ -53,7 +50,10 @@ def _read_ahead(replica: Replica, operations: list[Mutation]) -> None:
         return  # apply does not read it
     key = keyspace_prefix(state.descriptor.keyspace) + ops.first_key(write)
     if state.descriptor.covers(key):
-        replica.environment.state_store.get_many([key])
+        try:
+            replica.environment.state_store.get_many([key])
+        except DamagedRecord as error:
+            replica.losses.require_only_copy(state, error)
 
 
 def queue_read(

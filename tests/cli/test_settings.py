@@ -78,6 +78,7 @@ def test_everything_from_a_file(tmp_path: Path) -> None:
         gossip-ms = 200
         scrub-seconds = 0.5
         scrub-rate = 65536
+        accept-loss = "2:1041,7:5"
         defrag-seconds = 0
         log-format = "json"
         log-level = "debug"
@@ -108,6 +109,7 @@ def test_everything_from_a_file(tmp_path: Path) -> None:
             gossip_ms=200,
             scrub_seconds=0.5,
             scrub_bytes_per_second=65_536,
+            accepted_losses=((2, 1041), (7, 5)),
             defrag_seconds=0,
         ),
         log_format="json",
@@ -167,6 +169,7 @@ def test_the_file_may_be_named_by_a_variable(tmp_path: Path) -> None:
         (BASE | {"scrub-seconds": "nan"}, {}, "", r"--scrub-seconds must be 0 \(off\) to"),
         (BASE, {}, "scrub-seconds = true", r"scrub-seconds in .*: True is not a number"),
         (BASE | {"defrag-seconds": "-1"}, {}, "", r"--defrag-seconds must be 0 \(only on a full disk\) to"),
+        (BASE | {"accept-loss": "2"}, {}, "", r"--accept-loss.*must be SHARD:INDEX"),
         (BASE | {"scrub-rate": "0"}, {}, "", r"--scrub-rate must be 4096 to"),
         (BASE | {"map-bytes": "-1"}, {}, "", r"--map-bytes must be"),
         (BASE | {"listen": "node1:7001"}, {}, "", r"open to the network"),

@@ -120,7 +120,7 @@ async def test_loading_is_bounded_and_leaves_damage_to_the_write(monkeypatch):
         monkeypatch.setattr(store, "_find", damaged)
         assert list(store.preload(keys)) == []
         await leader.mutate(batch(b"new"))
-        assert leader.replica.corrupt
+        assert leader.replica.has_damage and leader.replica.state.get(KEYS[0]).version == 1
 
 
 @simulated

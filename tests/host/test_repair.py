@@ -9,7 +9,7 @@ from kvstore.base.damage import LOG_FILE, STATE_FILE
 from kvstore.base.errors import Code
 from kvstore.base.shards import keyspace_prefix
 from kvstore.host.scrub import Scrubber
-from kvstore.operations import Delete, DeleteRange, Put
+from kvstore.operations import Cas, DeleteRange, Put
 from kvstore.state.history import Settings
 from kvstore.state.maintenance import Configure
 from kvstore.storage.errors import DirectoryLost, FileDamaged
@@ -114,9 +114,8 @@ async def test_a_sole_voter_reports_its_damage_and_keeps_serving():
         assert findings(node) == [(STATE_FILE, SHARD, "no_copy")]
         assert node.environment.disk_health.scrub_passes < 8, "known damage does not start one pass after another"
         assert (await node.get(b"8")).results[0].value == b"v"
-        for write in (Put(0, b"7", b"new"), Delete(0, b"7"), DeleteRange(0, b"", b"")):
-            refused = await node.mutate(write, session=b"s" * 16)
-            assert (refused.code, refused.definite) == (Code.UNAVAILABLE, True)
+        refused = await node.mutate(Cas(0, b"7", b"new", 0), session=b"s" * 16)
+        assert (refused.code, refused.definite) == (Code.UNAVAILABLE, True)
         for write in (Put(0, b"8", b"new"), DeleteRange(0, b"1", b"2")):
             assert isinstance(await node.mutate(write), Results)
         set_stored(node.disk.state_env, PREFIX + b"7", raw)

@@ -30,6 +30,8 @@ def unrepaired(evidence: Evidence) -> Iterator[Finding]:
             first = found[0]
             if first["repair"] == Repair.NO_COPY:
                 steps = _restore_steps(evidence, found, f"keep the data directory of {name}: it is the only copy", name)
+                steps.insert(3, "kvctl put KEY VALUE  # or kvctl delete KEY: either heals a damaged key")
+                steps += _stopped(evidence, name, {one["shard"] for one in found})
             elif hopeless := [one for one in found if one["shard"] in everywhere]:
                 shards = shards_text([one["shard"] for one in hopeless])
                 keep = f"keep every data directory: all replicas of {shards} are damaged, so none can be rebuilt"
@@ -60,6 +62,13 @@ def _damaged_everywhere(evidence: Evidence) -> set[int]:
     }
     shards = [shard for shard in evidence.groups if shard.voters]
     return {shard.id for shard in shards if all((name, shard.id) in waiting for name in shard.voters)}
+
+
+def _stopped(evidence: Evidence, name: str, shards: set[int]) -> list[str]:
+    """The reason may name the flag with which the shard goes on."""
+    replicas = evidence.statuses[name]["shards"] if name in evidence.statuses else []
+    stopped = [one for one in replicas if one["id"] in shards and one["problem"]]
+    return [f"shard {one['id']} has stopped: {visible(str(one['problem']))}" for one in stopped[:NAMED_MAX]]
 
 
 def _wait_steps(name: str) -> list[str]:

@@ -145,6 +145,13 @@ def _addresses(raw: Any) -> tuple[str, ...]:
     return tuple(str(part).strip() for part in parts if str(part).strip())
 
 
+def _entries(raw: Any) -> tuple[tuple[int, int], ...]:
+    pairs = [part.partition(":") for part in _addresses(raw)]
+    if not all(shard.isdecimal() and index.isdecimal() for shard, _, index in pairs):
+        raise ValueError("must be SHARD:INDEX, or several of those separated by commas")
+    return tuple((int(shard), int(index)) for shard, _, index in pairs)
+
+
 def _choice(*allowed: str) -> Callable[[Any], str]:
     def parse(raw: Any) -> str:
         if raw not in allowed:
@@ -256,6 +263,8 @@ SETTINGS = (
             "Pause between two readings of all files to find damage; 0 = never. [86400]"),
     Setting("scrub-rate", "scrub_bytes_per_second", _number, "BYTES",
             "Most bytes that the scrub reads per second. [4 MiB]"),
+    Setting("accept-loss", "accepted_losses", _entries, "SHARD:INDEX,...",
+            "Go on without a logged write that depends on a damaged record. The stopped shard names the value."),
     Setting("defrag-seconds", "defrag_seconds", _seconds, "SECONDS",
             "Least pause between automatic defragmentations as the disk fills; 0 = only once it is full. [3600]"),
     Setting("slow-request-ms", "slow_request_ms", _number, "MS",
