@@ -26,7 +26,7 @@ import msgspec
 from kvstore.base.config import NodeConfig
 from kvstore.base.errors import DamagedRecord
 from kvstore.base.fair_queue import FairQueue
-from kvstore.base.health import Severity
+from kvstore.base.health import Ailment, Severity
 from kvstore.host.batch_gate import FREE_BYTES, BatchGate
 from kvstore.host.campaigns import Campaign, CampaignLimiter, Reason
 from kvstore.host.commit_piggyback import CommitPiggyback
@@ -101,6 +101,7 @@ class HostCore:
         self.rebuildable: list[Replica] = []  # corrupt replicas that have heard from a leader
         self.frozen: dict[int, Replica] = {}  # merge sources, by group
         self.removed: dict[int, Replica] = {}  # removed members awaiting destruction, by group
+        self._contradicted: set[int] = set()  # see `diverged`
         config = environment.config
         self._election_ticks = election_ticks = election_ticks_of(config)
         self.liveness = Liveness(silent_ticks_max=election_ticks, tick_ms=config.tick_ms)
@@ -261,6 +262,8 @@ class HostCore:
         """Handle a message for a replica that was removed from this node or does not exist yet."""
         if self.tombstones.get(envelope.group, 0) >= envelope.message.to_id:
             self.removed_notices.append((node, envelope.group, envelope.message.to_id))
+        elif (vitals := self.environment.health.peers.get(node)) is not None and Ailment.DIVERGED in vitals.ailments:
+            return  # the shard may exist only in the history that the sender is about to give up
         elif len(self.strangers) < 1_000:
             self.strangers.append((node, envelope))
 
@@ -268,8 +271,7 @@ class HostCore:
         try:
             replica.raw.step(message)
         except LogDiverged as evidence:
-            replica.report_divergence(evidence)
-            self.mark(replica)
+            self.on_contradicted(replica, evidence)
             return
         except StepRefused:
             return
@@ -323,8 +325,16 @@ class HostCore:
         return self._orphaned_by(node, self.replicas)
 
     def diverged(self) -> list[int]:
-        """The groups whose replicas have diverged. These hear no leader, so they never hibernate."""
-        return sorted(group for group, replica in self.hibernation.awake.items() if replica.diverged)
+        """The groups whose replicas have diverged, including those that have stopped since."""
+        self._contradicted = {
+            group for group in self._contradicted if (one := self.replicas.get(group)) is not None and one.raw.diverged
+        }
+        return sorted(self._contradicted)
+
+    def on_contradicted(self, replica: Replica, evidence: LogDiverged) -> None:
+        replica.report_divergence(evidence)
+        self._contradicted.add(replica.group)
+        self.mark(replica)
 
     def founded(self) -> list[int]:
         """Newly bootstrapped groups whose first voter is local. It can campaign without waiting for a timeout."""

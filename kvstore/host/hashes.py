@@ -169,7 +169,7 @@ class HostHashes:
     def _is_running(self, replica: Replica) -> bool:
         """A replica that may not vote must not count towards a majority: the shard could not go on with it."""
         unusable = replica.failed or replica.installing or replica.removed or replica.healing.damaged
-        return not unusable and self._host.core.replicas.get(replica.group) is replica
+        return not (unusable or replica.diverged) and self._host.core.replicas.get(replica.group) is replica
 
     def _expire_later(self, shard: int) -> asyncio.TimerHandle:
         return asyncio.get_running_loop().call_later(EXPIRY_SECONDS, self._discard, shard)

@@ -440,8 +440,7 @@ class Snapshots:
             replica.raw.step(message)
         except StepRefused as error:
             if isinstance(error, LogDiverged):
-                replica.report_divergence(error)
-                self.core.mark(replica)
+                self.core.on_contradicted(replica, error)
             raise SnapshotRefused(str(error)) from None
         self.core.mark(replica)
         self.schedule_iteration()
