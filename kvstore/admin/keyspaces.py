@@ -64,6 +64,7 @@ class KeyspaceAdmin:
         placement_service: Callable[[], PlacementService],
     ) -> None:
         self._host = host
+        self._router = router
         self._node = node
         self._keyspaces = router.keyspaces
         self._peers = peers
@@ -189,8 +190,9 @@ class KeyspaceAdmin:
         placement_service = self._placement_service()
         placement_service.driver.require_ready()
         wanted = placement_service.desired().thresholds.replication_factor if factor is None else factor
-        number, next_number = take_next_number(state)
-        shard, next_shard = take_next(state)
+        in_use = self._router.descriptors()
+        number, next_number = take_next_number(state, [one.keyspace for one in in_use])
+        shard, next_shard = take_next(state, [one.id for one in in_use])
         founders = tuple(choose_founders(placement_service.driver.view, wanted))
         record = KeyspaceRecord(name, number, shard, founders, tenant.shard_settings(0) if tenant.etcd else None)
         leftover = state.get(keyspace_key(name))  # of a deleted keyspace, after offline recovery

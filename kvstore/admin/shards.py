@@ -235,6 +235,6 @@ class ShardAdmin:
     async def _new_shard_id_here(self) -> calls.ShardId:
         state = self._node.led(META_SHARD).state
         assert state is not None
-        number, mutation = take_next(state)
+        number, mutation = take_next(state, [shard.id for shard in self._router.descriptors()])
         await self._node.write_meta(mutation)
         return calls.ShardId(number)

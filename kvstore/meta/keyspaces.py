@@ -17,7 +17,7 @@ Called by: admin/keyspaces, meta/keyspace_names, placement, recovery.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 
 import msgspec
 
@@ -78,10 +78,10 @@ def numbers_of(records: Sequence[KeyspaceRecord]) -> dict[str, int]:
     return {DEFAULT_KEYSPACE_NAME: int(DEFAULT_KEYSPACE)} | {record.name: record.number for record in records}
 
 
-def take_next_number(meta: ShardState) -> tuple[int, Cas]:
+def take_next_number(meta: ShardState, in_use: Iterable[int] = ()) -> tuple[int, Cas]:
     """Return the next number and the compare-and-set that must succeed to allocate it."""
     found = meta.get(NEXT_NUMBER)
-    number = int(found.value) if found is not None else int(DEFAULT_KEYSPACE) + 1
+    number = max(int(found.value) if found is not None else int(DEFAULT_KEYSPACE) + 1, max(in_use, default=0) + 1)
     return number, Cas(0, NEXT_NUMBER, b"%d" % (number + 1), found.mod_revision if found is not None else 0)
 
 

@@ -10,7 +10,9 @@ from kvstore.base.health import Ailment
 from kvstore.host import replica_factory
 from kvstore.replica.condition import Condition
 from kvstore.storage.protocol import LogWrite
+from kvstore.transport.protocol import GroupMessage
 from kvstore.wire.stream import Results
+from raft import Message, MessageType
 from tests.replica.world import SHARD, World, simulated
 
 pytestmark = pytest.mark.medium
@@ -86,6 +88,29 @@ async def test_the_majority_keeps_its_history_although_the_other_has_later_terms
     async with two_histories(restarts=True) as (world, newest):
         assert newest.replica.raw.term > max(node.replica.raw.term for node in world.others(newest))
         await assert_only_it_diverges(world, newest)
+
+
+@simulated
+async def test_its_node_creates_no_replica_on_the_others():
+    async with two_histories() as (world, newest):
+        await asyncio.sleep(3)
+        other, sound = world.others(newest)
+        for group, sender in ((50, newest), (51, sound)):
+            for _ in range(10):
+                request = Message(MessageType.PRE_VOTE, to_id=1, from_id=2, term=3, index=1, log_term=1)
+                other.host.core.on_messages(sender.node, [GroupMessage(group, request)])
+                other.host.schedule_iteration()
+                await asyncio.sleep(0.2)
+        assert {50, 51} & other.host.core.replicas.keys() == {51}
+
+
+@simulated
+async def test_it_still_counts_as_diverged_after_it_has_stopped():
+    async with two_histories() as (world, newest):
+        await world.until(lambda: newest.replica.diverged)
+        newest.replica.stop_for_rebuild("a test")
+        await asyncio.sleep(10)
+        assert newest.replica.state is not None and SHARD in newest.host.core.diverged()
 
 
 @simulated
