@@ -250,7 +250,7 @@ class Lifecycle:
         replica that cannot vote and detects the corruption again.
         """
         group, log, state = replica.group, replica.log, replica.state
-        if state is None or group in self._admitting or self.is_needed_by_replay(group):
+        if state is None or group in self._admitting or self.must_keep(group):
             return
         store = self.environment.state_store
         descriptor = state.descriptor
@@ -348,7 +348,7 @@ class Lifecycle:
     def must_keep(self, group: int) -> bool:
         """Whether the group's data may not be dropped yet. A diverged replica's leaves only with the node's files."""
         replica = self.core.replicas.get(group)
-        return (replica is not None and replica.diverged) or self.is_needed_by_replay(group)
+        return (replica is not None and replica.raw.diverged) or self.is_needed_by_replay(group)
 
     def is_needed_by_replay(self, group: int) -> bool:
         """Whether crash recovery still needs the group's stored range to replay an unflushed split or merge, as parent,

@@ -160,3 +160,12 @@ def test_status_is_not_healthy_until_the_repair():
 def test_damaged_records_are_told_apart_from_replicas_that_differ(hashes, damaged):
     replicas = [{"hash": one, "corrupt": one is None, "forked": False} for one in hashes]
     assert is_only_damaged({"replicas": replicas, "majority_hash": None}) is damaged
+
+
+def test_files_of_another_history_are_named_until_they_are_gone():
+    found = seen()
+    found.statuses = {"n2": status(disk={**disk(), "diverged": ["lost-1-diverged-ab"]})}
+    finding = only("diverged", found)
+    assert finding.level == WARNING and "n2" in finding.what and "lost-1-diverged-ab" in finding.what
+    found.statuses["n2"]["disk"]["diverged"] = []
+    assert "diverged" not in dict(checks(found))

@@ -81,6 +81,7 @@ def diagnose(evidence: Evidence) -> list[Finding]:
         doctor_damage.scrubs,
         doctor_replicas.inconsistent,
         doctor_replicas.recovery,
+        doctor_replicas.other_histories,
         doctor_replicas.ailing_replicas,
         doctor_replicas.missing_replicas,
         doctor_replicas.lagging_replicas,

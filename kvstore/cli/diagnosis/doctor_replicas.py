@@ -70,6 +70,21 @@ def recovery(evidence: Evidence) -> Iterator[Finding]:
         )
 
 
+def other_histories(evidence: Evidence) -> Iterator[Finding]:
+    for name, status in sorted(evidence.statuses.items()):
+        for directory in status["disk"].get("diverged", ()) if "disk" in status else ():
+            yield Finding(
+                check="diverged",
+                level=WARNING,
+                what=f"{name} held another history than the cluster, and has set its files aside in {directory}",
+                why="the other nodes were restored from older copies, so acknowledged writes may be only there",
+                next=[
+                    "to read them, follow docs/disk-snapshots.md",
+                    f"then move {directory} out of the data directory of {name}, or delete it",
+                ],
+            )
+
+
 def ailing_replicas(evidence: Evidence) -> Iterator[Finding]:
     for name in evidence.observed.nodes:
         explained = unrepaired_shards(evidence.disk_of(name))

@@ -44,7 +44,7 @@ OF_HEALTH = (
     "sessions_expired", "connections_refused", "handshakes_failed", "auth_failures", "auth_denials", "node_restarted",
     *OF_NEW_COUNTERS,
 )  # fmt: skip
-OF_STATUS = ("inconsistent", "apply_lag", "security", "recovery", "store_time", "memory", *OF_HEALTH)
+OF_STATUS = ("inconsistent", "apply_lag", "security", "recovery", "diverged", "store_time", "memory", *OF_HEALTH)
 OF_DISK = ("damage", "damage_repaired", "scrub_overdue", "scrub_off", "unprotected")
 OF_SHARDS = ("lagging", "large_group")
 OF_REPLICAS = ("no_quorum", "no_leader", "under_replicated", "damaged_quorum", "host_majority", "zone_majority")
