@@ -138,12 +138,17 @@ class Repairs:
             if (replica := self._core.replicas.get(group)) is not None and replica.is_only_voter:
                 replica.on_event(Event.DAMAGE_GONE)
 
+    def take_reports(self) -> None:
+        """Turn what `Replica.report_damage` has queued into findings."""
+        work = self._environment.work
+        reported, work.damaged = work.damaged, {}
+        for group, error in reported.items():
+            self._take(group, error)
+
     def tick(self, now_ms: int) -> None:
         work = self._environment.work
         if work.damaged:
-            reported, work.damaged = work.damaged, {}
-            for group, error in reported.items():
-                self._take(group, error)
+            self.take_reports()
         while work.changed:
             if (replica := self._core.replicas.get(work.changed.popitem()[0])) is not None:
                 case = self._case(replica)

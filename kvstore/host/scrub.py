@@ -119,8 +119,7 @@ class Scrubber:
                 position = await self._check_records(inspections, position)
         if self._damaged_values and not self._seen and not self._environment.disk_full:
             await self._recount_values()
-        if self._environment.work.damaged:  # taken later, a report would keep the finding open, and start no pass
-            await asyncio.sleep(2 * self._environment.config.tick_ms / 1_000)
+        self._repairs.take_reports()  # taken later, a report would keep the finding open, and start no pass
         self._conclude(known)
         if not self._wanted.is_set():
             self._repairs.files_suspect = False
