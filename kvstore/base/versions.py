@@ -52,6 +52,7 @@ class Feature(StrEnum):
     WATCHED_DELETES = "keeping a large etcd delete for its watches across a compaction"
     FORCED_REMOVAL = "requiring force to remove a stopped node that a shard needs"
     DELETE_PAGES = "recognizing a retried REST range delete after a split or merge"
+    LOST_RECORDS = "going on without a damaged record in a shard's only copy"
 
 
 SINCE: Mapping[Feature, str] = {
@@ -80,6 +81,7 @@ SINCE: Mapping[Feature, str] = {
     Feature.WATCHED_DELETES: "0.5.0",
     Feature.FORCED_REMOVAL: "0.5.0",
     Feature.DELETE_PAGES: "0.5.0",
+    Feature.LOST_RECORDS: "0.6.0",
 }
 assert set(SINCE) == set(Feature)
 

@@ -176,7 +176,7 @@ class Applier:
         environment, releases, deletion = replica.environment, state.locks.releases, state.deletion
         began_ms = environment.clock.boot_ms() if own is not None and _is_heavy(own, state) else None
         try:
-            if replica.log.identity.losses:
+            if replica.log.identity.losses and replica.losses.affects(entry.index):
                 answers = replica.losses.apply(state, entry, stamp, writes, replica.report_damage, is_new=bool(own))
             else:
                 try:

@@ -8,6 +8,8 @@ Invariant: an entry that an earlier process may have acknowledged begins a loss 
            or if the operator has accepted it (`--accept-loss`). Otherwise the replica stops.
 Invariant: no other replica applies an entry that depends on a loss. A learner is a copy from the moment at which its
            snapshot may be complete (`release`), and that snapshot includes all such entries.
+Invariant: the identity lists no loss or empty learner while an earlier release may run on it. That would ignore the
+           list, and leave it stale for the next upgrade.
 """
 
 from __future__ import annotations
@@ -19,6 +21,8 @@ from msgspec.structs import replace
 
 from kvstore.base.errors import DamagedRecord
 from kvstore.base.limits import KIB, MIB
+from kvstore.base.shards import ReplicaRole
+from kvstore.base.versions import Feature
 from kvstore.operations import Result
 from kvstore.replica.environment import Environment
 from kvstore.state.command import DecodedWrite, decode_entry
@@ -32,7 +36,7 @@ LOST_KEY_BYTES_MAX = 64 * KIB  # beyond this, the earlier losses end; they begin
 
 
 class Postponed(Exception):
-    """The entry is unapplied, and waits for the disk."""
+    """The entry is unapplied, and waits for the disk or the cluster version."""
 
 
 class OutcomeUnknown(Exception):
@@ -72,6 +76,10 @@ class Losses:
         self._flushed = 0  # the index of this process's last flush
         self._after_flush: list[Callable[[], None]] | None = None  # None unless a flush that may heal is in progress
 
+    @property
+    def _may_store(self) -> bool:
+        return self._environment.cluster_version.allows(Feature.LOST_RECORDS)
+
     def _save(self, identity: ReplicaIdentity) -> None:
         def saved() -> None:
             self._unsaved -= 1
@@ -99,16 +107,17 @@ class Losses:
         """Whether no other replica can apply the entries that this one has yet to apply, whatever they change."""
         identity = self._log.identity
 
-        def is_empty(replica_id: int) -> bool:
-            return replica_id == identity.replica_id or 0 < identity.empty_from <= replica_id
+        def has_no_copy(replica_id: int, is_learner: bool) -> bool:
+            return replica_id == identity.replica_id or (is_learner and 0 < identity.empty_from <= replica_id)
 
-        if not all(is_empty(place.replica_id) for place in state.descriptor.replicas):
+        if not all(has_no_copy(one.replica_id, one.role == ReplicaRole.LEARNER) for one in state.descriptor.replicas):
             return False
         try:
             changes = [decode_change(one.data) for one in self._unapplied(state) if one.kind == EntryKind.CONF_CHANGE]
         except (DamagedRecord, ValueError):  # applying the entry reports it
             return False
-        return all(one.kind == ConfChangeKind.REMOVE or is_empty(one.replica_id) for c in changes for one in c.changes)
+        added = [one for change in changes for one in change.changes if one.kind != ConfChangeKind.REMOVE]
+        return all(has_no_copy(one.replica_id, one.kind == ConfChangeKind.ADD_LEARNER) for one in added)
 
     def require_only_copy(self, state: ShardState, error: DamagedRecord) -> None:
         """Raise the error again unless a write may go on without the record."""
@@ -117,7 +126,7 @@ class Losses:
 
     def expect(self, state: ShardState, learner: int) -> None:
         """Call before proposing a new learner. Replica ids rise, so one number covers all that have no data yet."""
-        if not self._log.identity.empty_from and self.is_only_copy(state):
+        if self._may_store and not self._log.identity.empty_from and self.is_only_copy(state):
             self._save(replace(self._log.identity, empty_from=learner))
 
     def release(self, state: ShardState, index: int, done: Callable[[bool], None]) -> None:
@@ -174,6 +183,13 @@ class Losses:
         self.on_healed(state.applied_index)
         self._environment.flush_wanted = True
 
+    def affects(self, index: int) -> bool:
+        """Whether the entry must go through `apply`. Others are applied exactly as on any replica."""
+        return self._unsaved > 0 or bool(self._at(index))
+
+    def _at(self, index: int) -> list[Loss]:
+        return [one for one in self._log.identity.losses if one.since <= index < (one.until or index + 1)]
+
     def apply(
         self,
         state: ShardState,
@@ -188,7 +204,7 @@ class Losses:
         if self._unsaved:
             raise Postponed
         store, index = self._environment.state_store, entry.index
-        losses = [one for one in self._log.identity.losses if one.since <= index < (one.until or index + 1)]
+        losses = self._at(index)
         earlier = {one.key for one in losses if one.since < index}
         attempt = Attempt(state, store, {one.key: one.size for one in losses}, retry=earlier if is_new else set())
         answers = attempt.apply(index, entry.term, stamp, writes)
@@ -206,6 +222,8 @@ class Losses:
                 self._check_replay(state, entry, attempt)
         if any(map(store.is_unflushed, attempt.found)):  # a blind put, which the flush resolves
             self._environment.flush_wanted = True
+            raise Postponed
+        if not self._may_store:
             raise Postponed
         is_full = is_new and sum(map(len, earlier)) > LOST_KEY_BYTES_MAX
         ended = attempt.readable | (earlier - attempt.met if is_full else set())

@@ -1,10 +1,14 @@
 """A shard's only copy applies entries that meet damage: across crashes, with learners, TTLs, leases and history."""
 
 import asyncio
+from unittest.mock import Mock
 
 import pytest
+from msgspec.structs import replace
 
-from kvstore.base.errors import Code
+from kvstore.base.errors import Code, DamagedRecord
+from kvstore.base.versions import ClusterVersion
+from kvstore.host.scrub import Scrubber
 from kvstore.operations import (
     Cas,
     Compare,
@@ -25,6 +29,7 @@ from kvstore.replica import losses
 from kvstore.state.lease_records import entry_key
 from kvstore.storage.keys import session_prefix
 from kvstore.storage.planes import KEY_LEASES, LEASE_TIMERS, LEASES, TIMERS
+from kvstore.storage.protocol import LogWrite, nobody_waits
 from tests.host.only_copy import BLIND, ETCD, LOST, NATIVE, only_copy
 from tests.replica.locks import commit, lock
 from tests.replica.splits import PREFIX
@@ -402,3 +407,91 @@ async def test_a_sole_voter_whose_learner_has_a_copy_does_not_diverge_from_it(in
         await asyncio.sleep(1)
         assert copy.node.replica.witness
         assert spare.states.get(PREFIX + b"k") == Found(b"new", 4, 1, 3)
+
+
+@pytest.fixture
+def attempts(monkeypatch):
+    """Is called for each attempt to apply an entry with stand-ins."""
+    monkeypatch.setattr(losses, "Attempt", attempt := Mock(wraps=losses.Attempt))
+    return attempt
+
+
+@pytest.mark.parametrize("in_replay", [False, True])
+@simulated
+async def test_another_voter_is_a_copy_whatever_the_identity_says(in_replay, attempts):
+    async with only_copy(spare=1) as copy:
+        await fill(copy)
+        node, (spare,) = copy.node, copy.world.others(copy.node)
+        if in_replay:
+            stall_flushes(copy)
+            await copy.write(HEALS[0])
+        await change(copy).add(spare.node)
+        node.log.submit(
+            [LogWrite(group=SHARD, identity=replace(node.replica.log.identity, empty_from=2))], nobody_waits
+        )
+        await asyncio.sleep(1)
+        copy.damage(b"k")
+        if in_replay:
+            await crash(copy)
+            await node.boot()
+        else:
+            node.mutate(HEALS[0], session=bytes(16))
+        await asyncio.sleep(10)
+        assert not attempts.called
+        assert spare.states.get(PREFIX + b"k") == node.states.get(PREFIX + b"k") == Found(b"new", 4, 1, 3)
+
+
+@simulated
+async def test_a_write_waits_rather_than_store_a_loss_that_an_earlier_release_would_ignore():
+    async with only_copy() as copy:
+        await fill(copy)
+        copy.damage(b"k")
+        node, before = copy.node, copy.node.replica.log.identity
+        node.environment.cluster_version = ClusterVersion("0.5.0")
+        answer = node.mutate(HEALS[0])
+        await asyncio.sleep(1)
+        assert not answer.done() and node.replica.log.identity == before
+        node.environment.cluster_version.learn("0.6.0")
+        assert (await answer).results == [4]
+
+
+@simulated
+async def test_no_learner_is_listed_as_empty_while_an_earlier_release_could_send_its_snapshot():
+    async with only_copy(spare=1) as copy:
+        await fill(copy)
+        copy.damage(b"k")  # so that no snapshot ends the listing
+        copy.node.environment.cluster_version = ClusterVersion("0.5.0")
+        await change(copy).add_learner(copy.world.others(copy.node)[0].node)
+        assert not copy.node.replica.log.identity.empty_from
+
+
+@simulated
+async def test_a_loss_that_has_ended_changes_nothing_for_later_entries(attempts):
+    async with only_copy() as copy:
+        await fill(copy)
+        copy.damage(b"k")
+        stall_flushes(copy)
+        await copy.write(HEALS[0])
+        attempts.reset_mock()
+        assert await copy.write(Put(0, b"other", b"later")) == [5]
+        copy.node.disk.stalled.clear()
+        assert copy.node.replica.log.identity.losses and not attempts.called
+
+
+@simulated
+async def test_a_report_that_is_queued_as_a_pass_ends_does_not_outlive_the_damage():
+    async with only_copy() as copy:
+        node, error = copy.node, DamagedRecord("a record that has been healed since")
+        node.host.repairs.report(node.replica, error)
+        scrubber = Scrubber(node.host, node.log, node.states, suspect=False)
+        check = scrubber._check_records
+
+        async def check_and_report(*arguments):
+            position = await check(*arguments)
+            node.replica.report_damage(error)
+            return position
+
+        scrubber._check_records = check_and_report
+        await scrubber._pass()
+        await asyncio.sleep(1)
+        assert not node.replica.has_damage
