@@ -12,6 +12,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 from contextlib import asynccontextmanager
+from contextvars import ContextVar
 from typing import NamedTuple
 
 from kvstore.base.tasks import Tasks
@@ -30,6 +31,8 @@ class Patience(NamedTuple):
 FOR_WORK = Patience(1.0, PROBE_SECONDS)  # ending a request of a backup or a check loses work
 FOR_REPORTS = Patience(0.1, 1.0)  # somebody is waiting
 
+_is_probe = ContextVar("is_probe", default=False)  # a probe that waits must not cause further probes
+
 
 class FreezeWatch:
     """Has no effect unless `run` is running. A node is named by its endpoint, such as http://HOST:PORT."""
@@ -37,14 +40,15 @@ class FreezeWatch:
     def __init__(self, patience: Patience = FOR_WORK) -> None:
         self._patience = patience
         self._waiting: dict[asyncio.Timeout, tuple[str, float]] = {}  # the node, and since when
-        self._probed: set[str] = set()
+        self._checked: set[asyncio.Timeout] = set()  # those with a check under way
         self._frozen_at: dict[str, float] = {}
 
     @asynccontextmanager
     async def waiting_for(self, node: str) -> AsyncIterator[None]:
         """Raises TimeoutError if the node is found frozen meanwhile."""
         async with asyncio.timeout(None) as limit:
-            self._waiting[limit] = node, asyncio.get_running_loop().time()
+            if not _is_probe.get():
+                self._waiting[limit] = node, asyncio.get_running_loop().time()
             try:
                 yield
             finally:
@@ -63,10 +67,10 @@ class FreezeWatch:
                 late = {
                     limit: node
                     for limit, (node, since) in self._waiting.items()
-                    if since < now() - seconds and node not in self._probed
+                    if since < now() - seconds and limit not in self._checked
                 }
                 if late:
-                    self._probed.update(late.values())
+                    self._checked.update(late)
                     tasks.spawn(self._check(late, endpoints(), answers))
         finally:
             await tasks.close()
@@ -79,7 +83,7 @@ class FreezeWatch:
         try:
             silent = await self._silent([*nodes, *witnesses], answers)
         finally:
-            self._probed.difference_update(nodes)
+            self._checked.difference_update(late)
         now = asyncio.get_running_loop().time()
         # A node that only others can reach fails every probe, but may have answered through them meanwhile.
         frozen = [node for limit, node in late.items() if node in silent and limit in self._waiting]
@@ -96,6 +100,7 @@ class FreezeWatch:
         took: dict[str, float] = {}
 
         async def probe(node: str) -> None:
+            _is_probe.set(True)
             if await answers(node):
                 took[node] = now() - began
 

@@ -58,6 +58,10 @@ class Reached:
         """None if an endpoint stands in for the member."""
         return _id_of(self.member)
 
+    async def refresh(self, rest: Rest) -> None:
+        if _is_from(answer := await _status(rest, self.url, self.query, self.member), self.member):
+            self.status = answer
+
     async def shards(self, rest: Rest) -> list[documents.Shard] | None:
         """The member's GET /v1/shards, or None if it is not available."""
         if self.status:
@@ -72,6 +76,8 @@ async def reach_all(rest: Rest) -> list[Reached]:
     """Ask every member. Raises CommandFailed if no endpoint answers, or access is refused."""
     entry, members = await _members(rest)
     reached = await reach(rest, entry, members)
+    if any(one.state == SLOW for one in reached):  # the others may have elected new leaders during the wait
+        await asyncio.gather(*(one.refresh(rest) for one in reached if one.status))
     if any(one.state in (SLOW, UNASKED) for one in reached):  # gossip may have noticed a failure meanwhile
         with suppress(CommandFailed, NotReached):
             latest = {row["node_id"]: row for row in await rest.get_from(entry, "/v1/members", list[documents.Member])}

@@ -266,7 +266,8 @@ class Report(Rest):
     @property
     def passed_over(self) -> list[str]:
         """The endpoints that kept a request waiting, and answered nothing, not even a probe."""
-        return [one for one in self._given if one in self._overtaken and one not in self._heard]
+        late = [one for one in self._given if one in self._overtaken or self.freezes.was_frozen(one)]
+        return [one for one in late if one not in self._heard]
 
     async def _send(self, request: aiohttp.ClientRequest, send: aiohttp.ClientHandlerType) -> aiohttp.ClientResponse:
         response = await super()._send(request, send)
