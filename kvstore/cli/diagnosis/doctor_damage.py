@@ -14,7 +14,8 @@ from kvstore.base import documents
 from kvstore.base.damage import NO_SHARD, STATE_FILE, Repair
 from kvstore.base.damage_text import is_current, place_text, repair_text, unrepaired_shards
 from kvstore.base.ids import META_SHARD
-from kvstore.cli.diagnosis.evidence import BAD, NAMED_MAX, REMARK, WARNING, Evidence, Finding, shards_text
+from kvstore.base.verdict import NAMED_MAX, shards_text
+from kvstore.cli.diagnosis.evidence import BAD, REMARK, WARNING, Evidence, Finding
 from kvstore.cli.render import duration_text, visible
 
 

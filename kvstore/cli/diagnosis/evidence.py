@@ -17,8 +17,7 @@ from kvstore.api.dashboard.standing import Trouble, troubles
 from kvstore.base import documents
 from kvstore.base.errors import KVError
 from kvstore.base.ids import DEFAULT_KEYSPACE_NAME, META_SHARD
-from kvstore.base.verdict import NAMED_MAX as NAMED_MAX
-from kvstore.base.verdict import shards_text as shards_text
+from kvstore.base.verdict import shards_text
 from kvstore.base.versions import SINCE, Feature, order
 from kvstore.cli.backups.write_lock import LOCK_KEYSPACE
 from kvstore.cli.diagnosis.observed import Observed, ShardSeen, look
