@@ -25,6 +25,7 @@ from jepsen.damage.copy_plans import Fault
 from jepsen.damage.outcomes import Outcome
 from jepsen.faults.catalogue import COPIES
 from jepsen.raft_sim.world import run_world
+from jepsen.real import disk
 from jepsen.sim import plan, swarm
 from jepsen.sim.faults import SECONDS
 from jepsen.sim.plan import Excerpt, Plan
@@ -183,6 +184,10 @@ class Bug:
     patches: tuple[Patch, ...]
     world: World | Rounds
     seeds_max: int = SEEDS_MAX
+
+    def lacking(self) -> str | None:
+        """Why it cannot run on this machine, or None."""
+        return disk.lacking() if isinstance(self.world, Rounds) and self.world.fault is Fault.POWER_CUT else None
 
     def put_back(self) -> AbstractContextManager[None]:
         return all_applied(self.patches)

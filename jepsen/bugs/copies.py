@@ -11,7 +11,8 @@ _SMALL = {"nodes": 3, "shards": 1, "loss": 0.0, "clients": 3, "rate": 15.0, "fau
 _DISTANT = {**_SMALL, "latency_seconds": (0.01, 0.03)}
 """Replicas that cannot agree exchange messages as fast as the network allows, which makes a run slow."""
 _ONLY_ELECTIONS = Constant("jepsen.sim.faults.rollbacks:CHANGES", (Transfer,))
-_REPORT, _CONTRADICTED = "kvstore.replica.replica:Replica.report_divergence", "self.on_event(Event.CONTRADICTED)"
+_REPORT = "kvstore.host.core:HostCore.on_contradicted"
+_CONTRADICTED = "replica.report_divergence(evidence)\n    self._contradicted.add(replica.group)"
 _ROLLBACK = Store("register", ("rollback-all",), _DISTANT, (_ONLY_ELECTIONS,))
 
 BUGS = (
@@ -47,7 +48,7 @@ BUGS = (
         name="diverged-replica-dropped",
         says="A diverged replica is rebuilt like a corrupt one, although it has the only copy of some writes.",
         seen="classic (a repair that destroys the evidence)",
-        patches=(Edit(_REPORT, _CONTRADICTED, 'self.stop_for_rebuild("diverged", witness=False)'),),
+        patches=(Edit(_REPORT, _CONTRADICTED, 'replica.stop_for_rebuild("diverged", witness=False)'),),
         world=_ROLLBACK,
     ),
     Bug(

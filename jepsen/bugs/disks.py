@@ -67,4 +67,11 @@ BUGS = (
         patches=(Edit("kvstore.host.repair:Repairs._advance", "self._hand_over(case, now_ms)", "pass"),),
         world=Store("idempotence", ("bad-page",), {**_ON_DISK, "nodes": 3}, _DATA_PAGES + _ON_A_LEADER + _NO_CHECKS),
     ),
+    Bug(
+        name="one-record-stops-only-copy",
+        says="A write to a damaged record stops a shard that no other replica can rebuild.",
+        seen="kvstore 0.5.0",
+        patches=(Edit("kvstore.replica.losses:Losses.require_only_copy", "not self.is_only_copy(state)", "True"),),
+        world=Store("register", ("bad-record",), {**_ON_DISK, "nodes": 3, "fault_seconds": 2.0, "rate": 15.0}),
+    ),
 )

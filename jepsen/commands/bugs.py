@@ -49,9 +49,12 @@ def bugs(
     click.echo(hints.HEAD)
     good: dict[str, Verdict] = {}
     jobs = jobs or processors()
+    possible = tuple(name for name in only if not BUGS[name].lacking())
+    for name in (name for name in only if name not in possible):
+        click.echo(f"{name}: NOT RUN: {BUGS[name].lacking()}")
     with pool(jobs) as processes:
-        confirmed = _confirmed(only, processes) if stale else set()
-        for name in (name for name in only if name not in confirmed):
+        confirmed = _confirmed(possible, processes) if stale else set()
+        for name in (name for name in possible if name not in confirmed):
             try:
                 verdict = search(
                     name,

@@ -103,6 +103,8 @@ def simulate(
     with closing(results):
         for result in results:
             total.add(result)
+            if result.unrecovered is not None:
+                click.echo(f"seed {result.seed} did not recover from its rollback: {result.unrecovered}")
             if result.valid is not True:
                 _report_failure(result)
                 smallest = _smaller(result, shrink_seconds)
@@ -156,7 +158,7 @@ class Total:
         self.bad += result.valid is False
         self.unknown += result.valid is None
         self.compared += result.states + result.digests
-        self.unrecovered += result.unrecovered
+        self.unrecovered += result.unrecovered is not None
 
     @property
     def valid(self) -> bool | None:

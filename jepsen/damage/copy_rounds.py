@@ -200,6 +200,9 @@ class CopyRound:
         copy.surroundings = cluster.program.variables
         what = f"the copy of {self._victim}"
         await self._must_be_refused(copy, what)
+        said = alarm(await self._statuses(), after_faults=False) or "the verdict is healthy"
+        if self._node.address not in said or copy.address not in said:
+            raise RoundFailed(Outcome.IMPOSTOR, f"{what} was refused, but {said}")
         await self._stop(self._victim)
         await self._write()
         await self._must_be_refused(copy, what)
@@ -256,7 +259,7 @@ class CopyRound:
             shutil.copytree(self._copies / self._victim, self._disk.path / "swapped-in")
         await asyncio.to_thread(self._disk.sync)  # what the harness has copied, and earlier rounds' side files
         wait, delay = Tripwire(self._disk, self._node).wait, rng.choice(CUT_DELAYS_SECONDS)
-        tripping = asyncio.to_thread(wait, plan.file, skip=plan.skip, delay=delay, seconds_max=cluster.patience_seconds)
+        tripping = wait(plan.file, skip=plan.skip, delay=delay, seconds_max=cluster.patience_seconds)
         async with asyncio.TaskGroup() as tasks:
             tripped = tasks.create_task(tripping)
             tasks.create_task(self._give_occasion())
@@ -292,9 +295,11 @@ class CopyRound:
     async def _status(self, name: str) -> dict[str, Any]:
         return await self._cluster.get(name, "/v1/status") or {}
 
+    async def _statuses(self) -> dict[str, Any]:
+        return {name: await self._cluster.get(name, "/v1/status") for name in NAMES}
+
     async def _unhealthy(self) -> str | None:
-        statuses = {name: await self._cluster.get(name, "/v1/status") for name in NAMES}
-        return alarm(statuses, after_faults=True) or await self._cluster.incomplete()
+        return alarm(await self._statuses(), after_faults=True) or await self._cluster.incomplete()
 
     async def _unequal(self) -> str | None:
         """The consistency check has every replica hash its records at the same index."""

@@ -5,6 +5,7 @@ The disk is a real file system, so the kernel decides what survives. Needs root.
 
 from __future__ import annotations
 
+import asyncio
 import os
 import signal
 import time
@@ -35,17 +36,17 @@ class Tripwire:
                         found[entry.name] = stat.st_ino, stat.st_mtime_ns, stat.st_size
         return found
 
-    def wait(self, prefix: str, *, skip: int, delay: float, seconds_max: float) -> str | None:
-        """Block until a file with the prefix changes, and suspend the node after the delay. Return the file's name, or
+    async def wait(self, prefix: str, *, skip: int, delay: float, seconds_max: float) -> str | None:
+        """Wait until a file with the prefix changes, and suspend the node after the delay. Return the file's name, or
         None if there was none in time. The first `skip` such files do not count."""
         deadline, changed = time.monotonic() + seconds_max, dict[str, None]()
         while len(changed) <= skip:
             if time.monotonic() >= deadline:
                 return None
-            time.sleep(POLL_SECONDS)
+            await asyncio.sleep(POLL_SECONDS)
             files = self._side_files().items()
             changed |= {name: None for name, one in files if name.startswith(prefix) and one != self._seen.get(name)}
-        time.sleep(delay)
+        await asyncio.sleep(delay)
         self._node.send(signal.SIGSTOP)
         return list(changed)[skip]
 

@@ -10,7 +10,7 @@ from kvstore.base.health import Ailment
 from kvstore.base.verdict import Absent, judge
 
 REMEMBERED = (Ailment.DROPOUTS, Ailment.SLOW_LINK)
-"""A node reports these for minutes after a fault has ended."""
+"""A node reports these for minutes after a fault has ended, and a second process for a while."""
 
 
 def alarm(statuses: Mapping[str, Any], *, after_faults: bool) -> str | None:
@@ -23,4 +23,4 @@ def alarm(statuses: Mapping[str, Any], *, after_faults: bool) -> str | None:
 
 def _forgetful(status: Any) -> Any:
     reasons = [one for one in status["health"]["reasons"] if one["kind"] not in REMEMBERED]
-    return {**status, "health": {**status["health"], "reasons": reasons}}
+    return {**status, "duplicates": [], "health": {**status["health"], "reasons": reasons}}

@@ -33,6 +33,7 @@ CATALOGUE = {
     "wipe": FaultSpec("Erase a node's disk.", group="disk"),
     "bit-flip": FaultSpec("Flip a bit in a live page, or bits in simulated records.", group="disk"),
     "bad-page": FaultSpec("Zero, misplace or revert a page, so that records vanish or reappear.", group="disk"),
+    "bad-record": FaultSpec("Corrupt one record of a shard that has no other replica.", only="sim"),
     "truncate": FaultSpec("Truncate a data file.", group="disk", only="real"),
     "disk-full": FaultSpec("Fill a disk, then free the space.", group="disk", permanent=True),
     "disk-over-full": FaultSpec("Fail a commit with ENOSPC; the node must exit.", group="disk", only="sim"),
@@ -73,7 +74,7 @@ COPIES = tuple(name for name, spec in CATALOGUE.items() if spec.group == "copies
 """Real nodes meet these in the rounds of jepsen/damage."""
 UNGROUPED = {("sim", "flapping"), ("sim", "bad-page")}
 """Exceptions to the groups above. Adding a fault to a group would change the runs that existing seeds produce."""
-BY_NAME_ONLY = ("stall-log", "stall-state", "cut-link")
+BY_NAME_ONLY = ("stall-log", "stall-state", "cut-link", "bad-record")
 """Not even in `all`, for the same reason. Nor are COPIES."""
 
 

@@ -32,7 +32,7 @@ LAST = -1
 """The client number of the final reads."""
 PERMANENT = -1
 """The slot of the progress phase's faults, whose `at` and `share` are those of `permanent.Permanent`."""
-COPIES_PAUSE_SECONDS = (0.5, 4.0)
+COPIES_PAUSE_SECONDS = (2.0, 8.0)
 PERMANENT_RATE_MAX = 20.0
 """Operations per second in the progress phase, which lasts several times as long as the fault phase."""
 
@@ -202,6 +202,8 @@ def draw(
         resharding = dataclasses.replace(options, nemeses=swarm.RESHARDING, pause_seconds=(0.0, 0.8))
         strikes += _slot(resharding, options.faults_at_once, seconds_of)
     copies = dataclasses.replace(options, nemeses=options.copies, pause_seconds=COPIES_PAUSE_SECONDS)
+    # The first comes before all other faults, which could otherwise keep every node from losing data.
+    strikes += [Injection(0, options.faults_at_once + 1, name, 0.0, 0.5) for name in options.copies]
     strikes += _slot(copies, options.faults_at_once + 1, seconds_of)
     lasting = permanent.draw(random.Random(f"{options.seed} permanent"), options.permanent)
     strikes += [Injection(0, PERMANENT, *one) for one in lasting]

@@ -73,7 +73,7 @@ class Result:
     histories: dict[str, bytes] = field(default_factory=dict)
     states: int = 0  # state comparisons between replicas at the same index
     digests: int = 0  # comparisons that included all records and stored results
-    unrecovered: bool = False  # a rollback has left damage that it may leave, and the verdict says so
+    unrecovered: str | None = None  # what a rollback has left, where the verdict had only to name it
 
     @property
     def seed(self) -> int:
@@ -132,7 +132,7 @@ class Simulation:
         self._began = 0.0  # loop time at the start of the fault phase, and later of the progress phase
         self._faults: dict[str, int] = {}
         self._invariants: InvariantChecker | None = None
-        self._unrecovered = False
+        self._unrecovered: str | None = None
 
     def _recorder(self, name: str, workload: Workload) -> Recorder:
         header: dict[str, object] = {"workload": name, "seed": self._swarm.seed, "nodes": self._swarm.nodes}
@@ -197,8 +197,8 @@ class Simulation:
         invariants.check()
         if attack.aftermath is not None:
             _check_reports(cluster)
-            if not await attack.aftermath(invariants):
-                self._unrecovered = True
+            self._unrecovered = await attack.aftermath(invariants)
+            if self._unrecovered is not None:
                 return
         await at_the_end(cluster, invariants)
         cluster.check()

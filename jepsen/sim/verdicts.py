@@ -28,10 +28,10 @@ def alarm(cluster: SimCluster) -> str | None:
     return None if verdict["state"] == VerdictState.HEALTHY else f"the verdict is {verdict['state']}: {reasons}"
 
 
-def check_named(cluster: SimCluster, place: Place, why: str) -> None:
-    """Raise Broken unless some reason of the verdict names the node or the shard."""
+def check_named(cluster: SimCluster, place: Place, why: str, *, is_member: bool = True) -> None:
+    """Raise Broken unless one reason of the verdict names the shard, and the node if the shard counts on it."""
     (name, shard), verdict = place, verdict_of(cluster)
-    if not any(name in reason["nodes"] or shard in reason["shards"] for reason in verdict["reasons"]):
+    if not any(shard in one["shards"] and (name in one["nodes"] or not is_member) for one in verdict["reasons"]):
         raise Broken("verdict", f"shard {shard} {why} on {name}, but {alarm(cluster) or 'the verdict is healthy'}")
 
 

@@ -38,6 +38,8 @@ def check_saved_seed(name: str) -> None:
 @pytest.mark.slow
 @pytest.mark.parametrize("name", BUGS)
 def test_a_bug_is_found(name: str) -> None:
+    if why := BUGS[name].lacking():
+        pytest.skip(why)
     check_saved_seed(name)
 
 

@@ -48,7 +48,7 @@ def test_groups_keep_their_released_members_and_order() -> None:
 def test_permanent_faults_can_be_aimed_and_new_ones_stay_out_of_all(injector, classes, base) -> None:
     assert [name for name in catalogue.permanent(injector) if classes[name].inject_on is base.inject_on] == []
     left_out = set(classes) - set(catalogue.groups(injector, classes)["all"])
-    assert left_out - set(catalogue.COPIES) == {"stall-log", "stall-state", "cut-link"}
+    assert left_out - {*catalogue.COPIES, "bad-record"} == {"stall-log", "stall-state", "cut-link"}
     assert left_out >= set(classes) & set(catalogue.COPIES)
 
 

@@ -6,7 +6,17 @@ To add a fault, subclass Fault and list it in its module's FAULTS and in jepsen/
 from __future__ import annotations
 
 from jepsen.faults import catalogue
-from jepsen.sim.faults import administration, copies, disks, elections, membership, network, processes, rollbacks
+from jepsen.sim.faults import (
+    administration,
+    copies,
+    disks,
+    elections,
+    membership,
+    network,
+    only_copy,
+    processes,
+    rollbacks,
+)
 from jepsen.sim.faults.base import Attack, Fault
 
 FAULTS: dict[str, type[Fault]] = catalogue.register(
@@ -20,6 +30,7 @@ FAULTS: dict[str, type[Fault]] = catalogue.register(
         *elections.FAULTS,
         *copies.FAULTS,
         *rollbacks.FAULTS,
+        *only_copy.FAULTS,
     ),
 )
 GROUPS = catalogue.groups("sim", FAULTS)

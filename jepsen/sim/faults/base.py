@@ -38,8 +38,8 @@ class Attack:
         self.damaged: str | None = None  # node with corrupted files, which may be detected at any later time
         self.active = 0  # faults between their injection and the end of their healing
         self.is_calm = False  # no further fault may begin
-        self.aftermath: Callable[[InvariantChecker], Awaitable[bool]] | None = None
-        """The rest of a fault, to run after the final reads. It returns whether the cluster has recovered."""
+        self.aftermath: Callable[[InvariantChecker], Awaitable[str | None]] | None = None
+        """The rest of a fault, to run after the final reads. It returns any damage that it may leave."""
 
     def damage(self, name: str) -> None:
         """Note that the node's files are being corrupted."""

@@ -16,6 +16,7 @@ from jepsen.sim.faults.disks import Loss
 from jepsen.sim.images import Image
 from jepsen.sim.machine import Machine
 from jepsen.sim.ranges import Broken
+from jepsen.sim.verdicts import alarm
 from kvstore.base.errors import StartRefused
 
 AGE_SECONDS_MAX = 4.0  # of a copy
@@ -113,12 +114,17 @@ class Clone(OfOneNode):
                 await self.attack.recovered(original.name)
                 self.repeat(supervise)
                 await asyncio.sleep(FIRST_START_SECONDS)
+                await until(partial(self._unnamed, original, copy), seconds=FIRST_START_SECONDS)
         if restarts:
             await asyncio.sleep(self.rng.uniform(0.0, 1.0))
             await self.cluster.stop(original.name)
             await asyncio.sleep(self.rng.uniform(0.0, RESTART_SECONDS_MAX))
             self.cluster.start(original.name)
         return [original.name, kind, "the original restarts" if restarts else "the original keeps running"]
+
+    def _unnamed(self, original: Machine, copy: Machine) -> str | None:
+        said = alarm(self.cluster) or "the verdict is healthy"
+        return None if original.address in said and copy.address in said else f"beside a copy of {copy.name}, {said}"
 
     async def _supervise(self, copy: Machine, seconds: float) -> None:
         if not copy.running:

@@ -67,7 +67,7 @@ class Rollback(Fault):
         self.attack.aftermath = self._restore
         cluster = self.cluster
         self.repeat(self._mark)
-        await asyncio.sleep(3 * MARKER_SECONDS)
+        await asyncio.sleep(self.rng.uniform(3 * MARKER_SECONDS, cluster.swarm.fault_seconds / 2))
         self._began, self._members, self._safe = cluster.loop.time(), self._node_ids(), set(self._acknowledged)
         for name in self.rng.sample(cluster.names, self.count(len(cluster.names))):
             if self._images:
@@ -102,7 +102,7 @@ class Rollback(Fault):
 
     # -- after the final reads
 
-    async def _restore(self, invariants: InvariantChecker) -> bool:
+    async def _restore(self, invariants: InvariantChecker) -> str | None:
         cluster = self.cluster
         damaged = any(machine.damaged for machine in cluster.machines.values())
         must_recover = self._members == self._node_ids() and invariants.moved_at < self._began and not damaged
@@ -122,10 +122,10 @@ class Rollback(Fault):
         finally:
             looking.cancel()
         if why is not None:
-            return False
+            return why
         self._check_markers(self._safe if must_recover else set())
         invariants.resume()
-        return True
+        return None
 
     def _put_back(self) -> list[str]:
         """Return the nodes that are down, in the order of their starts."""
@@ -192,11 +192,14 @@ class Rollback(Fault):
         cluster = self.cluster
         for shard, replicas in contents(cluster).items():
             leader = cluster.leader(shard)
+            held = {name: one for name, one in cluster.replicas() if one.group == shard}
+            voters = held[leader].raw.conf_state.voters if leader else ()
             for name, (index, digest) in replicas.items():
                 if leader is None and digest:
                     check_named(cluster, (name, shard), "has no leader")
                 elif leader is not None and index >= replicas[leader][0] and digest != replicas[leader][1]:
-                    check_named(cluster, (name, shard), "holds other records than its leader")
+                    is_voter = held[name].replica_id in voters
+                    check_named(cluster, (name, shard), "holds other records than its leader", is_member=is_voter)
 
     async def _demand_service(self) -> None:
         descriptors = [one.leads for _, one in self.cluster.replicas()]
@@ -227,7 +230,7 @@ class RollbackMajority(Rollback):
     name = "rollback-majority"
 
     def count(self, nodes: int) -> int:
-        return self.rng.randrange(nodes // 2 + 1, nodes)
+        return self.rng.randint(nodes // 2 + 1, max(nodes // 2 + 1, nodes - 1))
 
 
 class RollbackAll(Rollback):
