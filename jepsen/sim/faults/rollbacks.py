@@ -190,13 +190,15 @@ class Rollback(Fault):
     def _check_verdict(self) -> None:
         """`Stragglers` covers the voters that lag."""
         cluster = self.cluster
+        led = [descriptor for _, one in cluster.replicas() if (descriptor := one.leads) is not None]
         for shard, replicas in contents(cluster).items():
             leader = cluster.leader(shard)
             held = {name: one for name, one in cluster.replicas() if one.group == shard}
             voters = held[leader].raw.conf_state.voters if leader else ()
             for name, (index, digest) in replicas.items():
-                if leader is None and digest:
-                    check_named(cluster, (name, shard), "has no leader")
+                if leader is None and (state := held[name].state) is not None:
+                    if not any(one.covers(state.descriptor.start) for one in led):  # else it was merged away
+                        check_named(cluster, (name, shard), "has no leader")
                 elif leader is not None and index >= replicas[leader][0] and digest != replicas[leader][1]:
                     is_voter = held[name].replica_id in voters
                     check_named(cluster, (name, shard), "holds other records than its leader", is_member=is_voter)
