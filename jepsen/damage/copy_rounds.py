@@ -31,7 +31,7 @@ from kvstore.testing.ports import free_port
 from kvstore.testing.process_cluster import NodeProcess
 
 WRITES = 8  # at a time
-SHARDS_MAX = 3
+SHARDS_MAX = 6
 FLUSH_SECONDS = 0.4  # for writes to reach the state file, at the cluster's flush interval
 TORN_BYTES = 9 << 20  # more than the journal holds, so that it no longer fits an earlier log file
 VALUE_BYTES = 1 << 19
@@ -104,8 +104,9 @@ class CopyRound:
     def _token(self) -> bytes:
         return self._rng.randbytes(8).hex().encode()
 
-    async def _make_history(self, through: list[str]) -> list[bytes]:
-        """An election, a split or a merge, any of which may be refused, and then writes."""
+    async def _make_history(self, through: list[str], *, merges: bool = False) -> list[bytes]:
+        """An election, a split or a merge, any of which may be refused, and then writes. A majority that is rolled back
+        across a merge may need `kvctl recover`."""
         rng, ask = self._rng, self._cluster.request
         status, rows = await ask(through[0], "GET", "/v1/shards")
         shards = sorted(
@@ -119,9 +120,9 @@ class CopyRound:
         if shards and change == "transfer":
             for _, shard in shards:
                 await ask(through[0], "POST", f"/v1/shards/{shard}/transfer", json={"node": target})
-        elif len(shards) >= SHARDS_MAX and change == "reshard":
+        elif len(shards) > 1 and merges and change == "reshard":
             await ask(through[0], "POST", f"/v1/shards/{shards[0][1]}/merge", json={})
-        elif shards and change == "reshard":
+        elif 0 < len(shards) < SHARDS_MAX and change == "reshard":
             shard = max(one for one in shards if one[0] <= key.decode())[1]
             await ask(through[0], "POST", f"/v1/shards/{shard}/split", json={"at": key.decode()})
         return await self._write()
@@ -160,7 +161,7 @@ class CopyRound:
     async def _roll_back_one(self) -> None:
         """The others have all that the node forgets, its votes included, once both have acknowledged a later write."""
         self._copy(self._victim)
-        await self._make_history(list(NAMES))
+        await self._make_history(list(NAMES), merges=True)
         await self._cluster.take_down(self._victim, self._rng.choice((signal.SIGTERM, signal.SIGKILL)))
         await self._write()
         self._restore(self._victim)

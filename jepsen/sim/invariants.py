@@ -58,7 +58,7 @@ class InvariantChecker:
         self._mismatches: dict[SimNode, int] = {}  # that were found while suspended
         self.digests = 0  # compared
         self.states = 0
-        self.moved_at = 0.0  # when a shard's replica set last changed
+        self.moved_at = 0.0  # when a shard's replica set last changed, or two shards merged
         self._forget()
         cluster.on_node = self._on_node
 

@@ -5,9 +5,9 @@ judged as usual. Markers, which are written once and never deleted, show which h
 
 Invariant: a node that has applied a marker still has it at the end, or the cluster has, or the node has set its files
     aside. Every marker that was acknowledged before the first snapshot is in every history.
-Invariant: the cluster must serve again and converge, unless its members or replica sets have changed since the first
-    snapshot or a disk is damaged, because a shard may then have no majority left. Convergence is also excused if
-    several nodes have diverged, since each may need the others. The verdict must then name what is wrong.
+Invariant: the cluster must serve again and converge, unless its members or replica sets have changed or shards have
+    merged since the first snapshot, or a disk is damaged: a shard may then have no majority left. Convergence is also
+    excused if several nodes have diverged, since each may need the others. The verdict must then name what is wrong.
 """
 
 from __future__ import annotations
