@@ -42,9 +42,9 @@ FIRST_KEYS = 400
 DISK_IMAGE = "disk.img"
 KEPT_MAX = 50  # failures whose files are kept; all keep their logs
 GROUPINGS: dict[str, Callable[[Result], str | None]] = {
-    "file": lambda result: result.damage and result.damage.file,
-    "page": lambda result: result.damage and f"{result.damage.file} {result.damage.kind}",
-    "damage": lambda result: result.damage and result.damage.harm,
+    "file": lambda result: result.damage.file if result.damage else None,
+    "page": lambda result: f"{result.damage.file} {result.damage.kind}" if result.damage else None,
+    "damage": lambda result: result.damage.harm if result.damage else None,
     "fault": lambda result: result.fault,
 }
 

@@ -236,6 +236,7 @@ class NodeAdmin:
         if call.operation.effect:
             return await self._peers.admin(address, call, seconds=seconds)
         loop = asyncio.get_running_loop()
+        timer: asyncio.TimerHandle
 
         def check() -> None:
             nonlocal timer

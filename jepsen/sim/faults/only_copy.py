@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+from collections.abc import Awaitable, Callable
 
 from jepsen.sim.cluster import Forget, SimulationError, until
 from jepsen.sim.faults.administration import Administration, Work
@@ -53,7 +54,8 @@ class BadRecord(Administration):
             await client.put(key, b"old")
         damaged = rng.choice(KEYS)
         machine = await self._flip(damaged)
-        for request in rng.sample((client.get, client.incr), rng.randint(0, 2)):
+        requests: tuple[Callable[..., Awaitable[object]], ...] = client.get, client.incr
+        for request in rng.sample(requests, rng.randint(0, 2)):
             with contextlib.suppress(KVError):
                 answer = await request(damaged, timeout=REFUSAL_SECONDS)
                 raise Broken("only-copy", f"a request that needs the damaged record has returned {answer!r}")

@@ -236,7 +236,7 @@ class EventFeed:
         if current is None:  # operators end with their driver
             operators = [one for one in operators if one["state"] != "running"]
         beat: documents.Beat = {
-            **point,
+            **point,  # type: ignore[typeddict-item]  # mypy expects the optional keys, which follow, in it
             "version": self._version,
             "driver": current["driver"] if current else None,
             "driver_ready": current["ready"] if current else False,

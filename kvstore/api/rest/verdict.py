@@ -55,7 +55,8 @@ class VerdictEndpoint:
         return poll.answer
 
     def close(self) -> None:
-        for poll in (self._verdict, *self._records.values()):
+        self._verdict.cancel()
+        for poll in self._records.values():
             poll.cancel()
 
     async def _gather(self) -> Verdict:
@@ -64,7 +65,7 @@ class VerdictEndpoint:
             members = await self._admin.members(seconds=MEMBERS_SECONDS)
         others = [one for one in members if one["name"] != self._node_name]
         before = self._records
-        self._records = {one["node_id"]: before.pop(one["node_id"], None) or Poll() for one in others}
+        self._records = {one["node_id"]: before.pop(one["node_id"], Poll()) for one in others}
         for poll in before.values():
             poll.cancel()
         found = await asyncio.gather(*map(self._record_of, others))
