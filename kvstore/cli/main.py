@@ -63,7 +63,7 @@ KVCTL: Sections = {
         "recover": ("backups.recover:recover", "Recover offline from permanent quorum loss."),
     },
     "Monitoring": {
-        "status": ("admin.cluster:status", "Show node health and shard leaders."),
+        "status": ("admin.cluster:status", "Show the cluster's verdict, node health and shard leaders."),
         "doctor": ("diagnosis.doctor:doctor", "Diagnose problems and suggest next steps."),
         "top": ("diagnosis.top:top", "Monitor the cluster live."),
         "check": ("diagnosis.check:check", "Verify that replicas hold the same data."),

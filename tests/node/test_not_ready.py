@@ -11,7 +11,7 @@ import pytest
 from kvstore.base.config import NodeConfig
 from kvstore.cli.diagnosis import observed
 from kvstore.cli.failure import CommandFailed
-from kvstore.cli.rest import Rest
+from kvstore.cli.rest import Report, Rest
 from kvstore.client import Client
 from kvstore.node import Node
 from kvstore.storage.directory import DataDirectory
@@ -72,7 +72,8 @@ async def test_kvctl_and_the_client_move_on_from_a_joining_node(tmp_path):
         async with Rest(endpoints, timeout=30) as rest:
             assert (await rest.get("/v1/status", object))["name"] == "n1"
             assert (await rest.change("PUT", "/v1/keyspaces/other", {}))["created"]
-            assert (await observed.look(rest)).beat
+        async with Report(endpoints, timeout=30, is_patient=False) as report:
+            assert (await observed.look(report))[0].beat
         async with Client(list(endpoints)) as client:
             await client.put("a", b"1")
         async with Rest((base,), timeout=30) as rest:
