@@ -200,7 +200,7 @@ class DuplicateGuard:
 async def refuse_lost_copy(config: NodeConfig, store: MemberStore, peers: PeerClient, clock: Clock) -> None:
     """The check for a directory whose stores do not open, as in a torn copy. Raises StartRefused.
 
-    If it cannot tell which member it was, it cannot replace one either, and node/replacement says so.
+    If it cannot tell which member it was, it cannot replace one either, and node/set_aside says so.
     """
     with contextlib.suppress(OSError, DamagedRecord), store.locked():
         if (own := store.load()) is not None and own.name == config.name:

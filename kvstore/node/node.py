@@ -30,7 +30,7 @@ from kvstore.admin.tenant_reports import ShardRecount
 from kvstore.base.clock import Clock, SystemClock
 from kvstore.base.config import NodeConfig, split_address
 from kvstore.base.damage import NO_SHARD, Repair
-from kvstore.base.errors import DamagedRecord, StartRefused, StorageFault
+from kvstore.base.errors import StartRefused, StorageFault
 from kvstore.base.ids import random_id
 from kvstore.base.metrics import Metrics
 from kvstore.base.security import security_warnings
@@ -47,14 +47,15 @@ from kvstore.meta.policy_cache import PolicyCache
 from kvstore.meta.replacement import Membership
 from kvstore.node.components import MemberStore, NodeServer, NodeStores, NodeTransport
 from kvstore.node.credentials import Credentials
-from kvstore.node.duplicates import DuplicateGuard, refuse_lost_copy
+from kvstore.node.duplicates import DuplicateGuard
 from kvstore.node.gauges import add_byte_gauges, add_tls_gauge
 from kvstore.node.gossip import NodeGossip
 from kvstore.node.health_file import add_rewrites, load_health
 from kvstore.node.http import NodeHttp, bind
 from kvstore.node.identity import StoredIdentity
 from kvstore.node.member_file import MemberFile
-from kvstore.node.replacement import ReplacementUpkeep, set_aside_if_safe, stored_divergence
+from kvstore.node.replacement import ReplacementUpkeep
+from kvstore.node.set_aside import SetAside
 from kvstore.node.wiring import NodeEvents, limit_stores, start_modules
 from kvstore.placement.coordinator import Coordinator
 from kvstore.placement.service import PlacementService
@@ -185,11 +186,9 @@ class Node:
 
         Before that, it checks every page, which saves a file that has lost nothing but replicated records.
         """
-        try:
-            self._members.finish_set_aside()
-        except (OSError, DamagedRecord) as error:
-            raise StartRefused(f"can't finish setting the files in {self.config.data} aside: {error}") from error
-        await self._set_aside_if_diverged()
+        files = SetAside(self.config, self._members, self.make_peers, self.exits, self.clock, self.rng, self.set_aside)
+        if await files.resume():
+            self.verifies = False
         lost = await self._try_start(started_ms)
         if lost is not None and not self.verifies:
             logger.error("%s", lost)
@@ -197,28 +196,9 @@ class Node:
             lost = await self._try_start(started_ms)
         if lost is None:
             return
-        await self._set_aside_if_safe(lost)
-        await self._start(started_ms)
-
-    async def _set_aside_if_safe(self, lost: DirectoryLost) -> None:
-        peers = self.make_peers()
-        self.exits.push_async_callback(peers.close)
-        try:
-            await refuse_lost_copy(self.config, self._members, peers, self.clock)
-            await set_aside_if_safe(lost, self.config, self._members, peers, self.rng, self.set_aside)
-        finally:
-            await self.exits.aclose()
+        await files.move_if_safe(lost)
         self.verifies = False
-
-    async def _set_aside_if_diverged(self) -> None:
-        """If the cluster needs these files after all, the node runs on them again, and asks anew."""
-        if evidence := stored_divergence(self._members):
-            try:
-                await self._set_aside_if_safe(DirectoryLost(evidence))
-            except StartRefused as obstacle:
-                if not stored_divergence(self._members):  # they have begun to move
-                    raise
-                logger.warning("starting with the present files: %s", obstacle.__cause__ or obstacle)
+        await self._start(started_ms)
 
     async def _try_start(self, started_ms: int) -> DirectoryLost | None:
         """If the files are damaged, release everything and return the reason."""

@@ -1,6 +1,6 @@
 """Replaces a node whose data directory is lost, and keeps ready what that takes.
 
-1. The cluster confirms that it does not need the former member (`set_aside_if_safe`).
+1. The cluster confirms that it does not need the former member (node/set_aside).
 2. The intent is stored with a new node id, and the files are set aside.
 3. The node starts with empty stores and takes the former member's place (node/identity).
 4. Once the cluster has restored every replica, the damage counts as repaired, and the old files may be deleted
@@ -16,23 +16,20 @@ from __future__ import annotations
 
 import asyncio
 import logging
-import random
-from collections.abc import Callable
 
 import msgspec
 
 from kvstore.admin import calls
 from kvstore.admin.node_admin import NodeAdmin
-from kvstore.base.config import NodeConfig
 from kvstore.base.damage import NO_SHARD, Repair
-from kvstore.base.errors import DamagedRecord, KVError, StartRefused
-from kvstore.base.ids import META_SHARD, random_id
+from kvstore.base.errors import DamagedRecord, KVError
+from kvstore.base.ids import META_SHARD
 from kvstore.host.core import HostCore
 from kvstore.meta.member_status import Gossip
-from kvstore.meta.replacement import Former, Membership, ReplacementApi, request_replacement
+from kvstore.meta.replacement import Membership
 from kvstore.node.components import MemberStore
 from kvstore.storage.directory import MEMBER
-from kvstore.storage.errors import DirectoryLost, FilesDiverged
+from kvstore.storage.errors import FilesDiverged
 from kvstore.storage.lost_copies import COPIES_MAX, DIVERGED
 from kvstore.transport.quiet_log import QuietLog
 
@@ -41,71 +38,6 @@ logger = logging.getLogger(__name__)
 PEERS_MAX = 16  # one that answers is enough
 ROUND_SECONDS = 0.5
 CHECK_SECONDS = 5.0  # between checks of the stored membership and of the old files
-
-
-async def set_aside_if_safe(
-    lost: DirectoryLost,
-    config: NodeConfig,
-    store: MemberStore,
-    peers: ReplacementApi,
-    rng: random.Random,
-    set_aside: Callable[[str], object],
-) -> None:
-    """Steps 1 and 2. Raises StartRefused, or StartedTooEarly if the obstacle may pass."""
-    try:
-        with store.locked():
-            try:
-                successor = await _approved_successor(lost, config, store, peers, rng)
-            except StartRefused as obstacle:
-                raise type(obstacle)(_refusal(lost, config, str(obstacle))) from obstacle
-            store.save_intent(successor)
-            copy = set_aside(str(lost))
-    except (OSError, DamagedRecord) as error:
-        raise StartRefused(f"{lost}; can't set the files in {config.data} aside: {error}") from error
-    logger.error("%s; the files were moved to %s, and this node replaces its former member", lost, copy)
-
-
-def stored_divergence(store: MemberStore) -> str:
-    """Why the last run decided to set its files aside, or "" if it did not or they have moved."""
-    try:
-        own = store.load()
-    except (OSError, DamagedRecord):  # the start reports that
-        return ""
-    return own.diverged if own is not None and own.replaces is None else ""
-
-
-async def _approved_successor(
-    lost: DirectoryLost, config: NodeConfig, store: MemberStore, peers: ReplacementApi, rng: random.Random
-) -> Membership:
-    try:
-        own = store.load()
-    except DamagedRecord as error:
-        raise StartRefused(f"it cannot tell which member it was: {error}") from None
-    if own is None:
-        raise StartRefused("it cannot tell which member it was: the directory has no MEMBER file")
-    if own.name != config.name:
-        raise StartRefused(f"the directory belongs to node {own.name}, not {config.name}: check --data")
-    if len(store.copies(own.cluster)) >= COPIES_MAX:
-        raise StartRefused(f"it already keeps {COPIES_MAX} lost directories (lost-*), so its disk is probably failing")
-    if own.replaces is not None:  # lost again before it joined, so these files hold nothing
-        return own
-    former = Former(node=own.node, file=lost.file, reason=str(lost))
-    successor = msgspec.structs.replace(own, node=random_id(rng), replaces=former)
-    logger.warning("%s; asking the cluster whether this node may replace itself", lost)
-    await request_replacement(config, peers, successor, dry_run=True)
-    return successor
-
-
-def _refusal(lost: DirectoryLost, config: NodeConfig, obstacle: str) -> str:
-    damaged = config.data / lost.file
-    damage = str(lost) if str(damaged) in str(lost) else f"{damaged}: {lost}"
-    return (
-        f"{damage}. This node does not replace itself, because {obstacle}. Its files stay in place. If they held the "
-        "cluster's last copy, restore a backup into a new cluster (`kvctl restore`); if a shard has other replicas but "
-        "has lost its majority, run `kvctl recover` on the other nodes. To give up this node's data, move "
-        f"{config.data} away and start with an empty directory; in a cluster, run `kvctl node remove {config.name}` "
-        "first and start with --join"
-    )
 
 
 class ReplacementUpkeep:
