@@ -181,7 +181,8 @@ class ApiServer(http.server.BaseHTTPRequestHandler):
     def do_GET(self):
         self.send_response(403 if self.command == self.server.refused else 200)
         self.end_headers()
-        found = {"metadata": {"generation": 7, "managedFields": []}, "spec": {"replicas": 4, "maxUnavailable": 1}}
+        metadata = {"generation": 7, "managedFields": [], "labels": {ZONE: "a"}}
+        found = {"metadata": metadata, "spec": {"replicas": 4, "maxUnavailable": 1}}
         self.wfile.write(json.dumps(found).encode())
 
     def do_PATCH(self):
@@ -200,24 +201,38 @@ def prepare(folder, zones, *, fails="never", down=(), refused=None, pods=4):
         f"#!/bin/sh\nshift 2; echo $* >> calls; case $* in *'{fails}'*) exit 1;; esac; echo '{json.dumps(members)}'\n"
     )
     (folder / "kvctl").chmod(0o700)
-    done = beside_api_server(folder, "prepare.py", "kvstore", str(pods), "3", "1", "1", "60", folder, refused=refused)
+    script = ["-BES", CHART / "files/prepare.py"]  # only an upgrade of a running release renders it
+    done = beside_api_server(folder, *script, "kvstore", str(pods), "3", "1", "1", "60", folder, refused=refused)
     return done, [" ".join(line.split()[1:4]) for line in (folder / "calls").read_text().splitlines()[1:]]
 
 
-def beside_api_server(folder, script, *arguments, refused):
-    """Runs one of the chart's scripts. `folder` gets its credentials, and the file `calls`."""
+def init_script(name):
+    """Python's arguments for the script of an init container, as the chart renders it."""
+    (container,) = [one for one in pod_of(render({})["StatefulSet/kvstore"])["initContainers"] if one["name"] == name]
+    return ["-IS", *container["command"][1:]]
+
+
+def beside_api_server(folder, *arguments, refused):
+    """Runs Python with one of the chart's scripts. `folder` gets its credentials, and the file `calls`."""
     (folder / "calls").touch()
     (folder / "token").touch()
     secure_flags(folder / "tls")
     (folder / "ca.crt").symlink_to("tls/ca.crt")
     tls = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
     tls.load_cert_chain(folder / "tls/node.crt", folder / "tls/node.key")
-    command = [sys.executable, "-IS", CHART / "files" / script, *arguments]
     with serving(ApiServer, tls) as api:
         api.refused, api.calls = refused, folder / "calls"
         variables = {"KUBERNETES_SERVICE_HOST": "127.0.0.1", "KUBERNETES_SERVICE_PORT": str(api.server_port)}
         variables |= {"PATH": f"{folder}:{os.defpath}", "NAMESPACE": "db"}
-        return subprocess.run(command, cwd=folder, env=variables, capture_output=True, text=True)
+        return subprocess.run([sys.executable, *arguments], cwd=folder, env=variables, capture_output=True, text=True)
+
+
+@pytest.mark.medium
+@pytest.mark.parametrize(("refused", "zones"), [(None, ["a\n"]), ("GET", [])])
+def test_a_pod_reads_the_zone_of_its_node(tmp_path, refused, zones):
+    done = beside_api_server(tmp_path, *init_script("zone"), "host", ZONE, ".", "zone", refused=refused)
+    assert [path.read_text() for path in tmp_path.glob("zone")] == zones, done.stderr
+    assert (done.returncode, "HTTP 403" in done.stderr) == ((1, True) if refused else (0, False))
 
 
 @pytest.mark.medium
@@ -234,7 +249,9 @@ def beside_api_server(folder, script, *arguments, refused):
 def test_only_a_founders_first_volume_may_form_a_cluster(tmp_path, pod, present, refused, starts, may_found):
     for name in ("started", "volume", *present):
         (tmp_path / name).mkdir()
-    done = beside_api_server(tmp_path, "record_first_start.py", pod, "map", ".", "started", "volume", refused=refused)
+    done = beside_api_server(
+        tmp_path, *init_script("first-start"), pod, "map", ".", "started", "volume", refused=refused
+    )
     assert (done.returncode == 0, (tmp_path / "volume/first-volume").exists()) == (starts, may_found), done.stderr
     assert (tmp_path / "calls").read_text() == (f"- {pod} started\n" if may_found else "")
     assert ("HTTP 403" in done.stderr) == bool(refused and may_found)

@@ -9,16 +9,15 @@ Invariant: no node is removed until its claim is marked. Helm's timeout and its 
 Invariant: the admission policy's permission is given and used in one request, so none is left for a later rollback.
 """
 
-import http.client
 import json
 import os
 import re
-import ssl
 import subprocess
 import sys
 import time
 from collections import Counter
-from pathlib import Path
+
+from api_server import call_api
 
 MANAGER = "kvstore-prepare"
 
@@ -33,22 +32,9 @@ def kvctl(*words):
 def kubernetes(path, patch=None):
     """Reads an object, or changes it. None if it does not exist."""
     try:
-        context = ssl.create_default_context(cafile=f"{credentials}/ca.crt")
-        context.verify_flags &= ~ssl.VERIFY_X509_STRICT  # older clusters' CAs lack extensions that Python 3.13 demands
-        host, port = os.environ["KUBERNETES_SERVICE_HOST"], int(os.environ["KUBERNETES_SERVICE_PORT"])
-        server = http.client.HTTPSConnection(host, port, context=context, timeout=30)
-        token = Path(credentials, "token").read_text().strip()
-        headers = {"Authorization": f"Bearer {token}", "Content-Type": "application/merge-patch+json"}
-        server.request("PATCH" if patch else "GET", path, patch and json.dumps(patch), headers)
-        response = server.getresponse()
-        body = response.read()
-    except (OSError, http.client.HTTPException) as error:
-        sys.exit(f"cannot reach the API server: {error}. {advice}")
-    if response.status == 404:
-        return None
-    if response.status != 200:
-        sys.exit(f"{path}: HTTP {response.status}: {body[:500].decode(errors='replace')}. {advice}")
-    return json.loads(body)
+        return call_api(credentials, path, patch, missing_ok=True)
+    except OSError as error:
+        sys.exit(f"{error}. {advice}")
 
 
 def check_pods():

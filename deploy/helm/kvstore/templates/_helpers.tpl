@@ -139,6 +139,12 @@ spec:
 {{- if dig "rememberFirstStart" true .Values.AsMap }}true{{ end }}
 {{- end }}
 
+{{/* The text of a script in files/, with api_server.py in place of its import. Takes (list ROOT FILE). */}}
+{{- define "kvstore.apiScript" -}}
+{{- $files := (first .).Files }}
+{{- $files.Get (print "files/" (last .)) | replace "from api_server import call_api" ($files.Get "files/api_server.py") | trim }}
+{{- end }}
+
 {{/* Empty unless an init container of the nodes' pods talks to the API server. */}}
 {{- define "kvstore.hasAccount" -}}
 {{- if or (eq .Values.zones.source "node") (include "kvstore.remembersFirstStart" .) }}true{{ end }}

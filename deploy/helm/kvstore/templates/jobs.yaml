@@ -47,7 +47,7 @@ metadata: {{ replace $hook (printf "%s,pre-rollback" $hook) $metadata }}
 automountServiceAccountToken: false
 {{- if or $shrinks $loosens }}
 {{- $zones := include "kvstore.podsPerZone" . }}
-{{- $script := .Files.Get "files/prepare.py" }}
+{{- $script := include "kvstore.apiScript" (list . "prepare.py") }}
 {{- $command := list "python3" "-c" $script $name $running $replicas $unavailable $zones (int .Values.drainTimeoutSeconds) "/run/kubernetes" }}
 ---
 apiVersion: rbac.authorization.k8s.io/v1

@@ -56,7 +56,7 @@ spec:
           command:
             - python3
             - -c
-            - | {{- .Files.Get "files/read_zone.py" | trim | nindent 14 }}
+            - | {{- include "kvstore.apiScript" (list . "read_zone.py") | nindent 14 }}
           args: ["$(HOST)", {{ quote $zones.label }}, /run/kubernetes, /run/zone/name]
           env:
             - {name: HOST, valueFrom: {fieldRef: {fieldPath: spec.nodeName}}}
@@ -71,7 +71,7 @@ spec:
           command:
             - python3
             - -c
-            - | {{- .Files.Get "files/record_first_start.py" | trim | nindent 14 }}
+            - | {{- include "kvstore.apiScript" (list . "record_first_start.py") | nindent 14 }}
           args: ["$(POD)", {{ $name }}-first-start, /run/kubernetes, /run/first-start, /var/lib/kvstore]
           env:
             - {name: POD, valueFrom: {fieldRef: {fieldPath: metadata.name}}}
