@@ -236,7 +236,11 @@ class EventFeed:
         if current is None:  # operators end with their driver
             operators = [one for one in operators if one["state"] != "running"]
         beat: documents.Beat = {
-            **point,  # type: ignore[typeddict-item]  # mypy expects the optional keys, which follow, in it
+            "at_ms": point["at_ms"],
+            "reads": point["reads"],
+            "writes": point["writes"],
+            "p50_ms": point["p50_ms"],
+            "p99_ms": point["p99_ms"],
             "version": self._version,
             "driver": current["driver"] if current else None,
             "driver_ready": current["ready"] if current else False,
