@@ -57,7 +57,7 @@ def _check_tidy(path: Path) -> None:
         assert found is None, f"line {text[: found.start()].count(chr(10)) + 1}: {found.group()} ({why})"
 
 
-def test_no_error_in_looking_is_taken_for_absence() -> None:
+def test_no_access_error_is_taken_for_absence() -> None:
     """These calls answer "no" on errors, and on other ones in each Python. Use kvstore/system/presence.py."""
     swallowing = re.compile(
         r"\.(exists|is_dir|is_file|is_symlink|is_mount)\((\)|follow)|\.r?glob\(|\bos\.(walk|access)\("

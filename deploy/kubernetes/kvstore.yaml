@@ -177,7 +177,7 @@ spec:
                       "set the chart's rememberFirstStart to false",
                       file=sys.stderr,
                   )
-                  sys.exit("data" not in os.listdir(volume))  # a node that is being upgraded goes on, and its next pod tries again
+                  sys.exit("data" not in os.listdir(volume))  # a node that is being upgraded starts, and its next pod tries again
           args: ["$(POD)", kvstore-first-start, /run/kubernetes, /run/first-start, /var/lib/kvstore]
           env:
             - {name: POD, valueFrom: {fieldRef: {fieldPath: metadata.name}}}

@@ -6,7 +6,7 @@ history.
 
 Invariant: a run passes only if all histories are valid, the cluster recovers, no node exits unexpectedly and each shard
     accepts a write. Every workload must also have changed data during the fault phase, so that an idle run cannot pass.
-Invariant: the store's verdict is healthy at the end, and at every look of a run without faults.
+Invariant: the store's verdict is healthy at the end, and at every check of a run without faults.
 """
 
 from __future__ import annotations
@@ -54,7 +54,7 @@ LEFTOVER_SECONDS_MAX = LEADERLESS_SECONDS + RECOVERY_SECONDS_MAX
 INITIAL_SPLITS = 2
 FINAL_ATTEMPTS = 20
 PROGRESS_SECONDS = 5.0
-VERDICT_SECONDS = 1.0  # between two looks
+VERDICT_SECONDS = 1.0  # between two checks
 ALARMS_SHOWN_MAX = 10
 RETRY_SECONDS = 0.2
 """The pause after a no-op injection."""
@@ -306,7 +306,7 @@ class Run:
             if (why := await self._alarm(after_faults=False)) is not None:
                 alarms.append(f"false alarm after {time.monotonic() - began:.0f} s: {why}")
             await self._pause(VERDICT_SECONDS)
-        self._say(f"the verdict raised {len(alarms)} alarms in {looks} looks")
+        self._say(f"the verdict raised {len(alarms)} alarms in {looks} checks")
         self._outcome.problems += alarms[:ALARMS_SHOWN_MAX]
 
     def _check_crashes(self) -> None:

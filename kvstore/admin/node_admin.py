@@ -63,7 +63,7 @@ from kvstore.replica.environment import Environment
 from kvstore.replica.replica import Replica
 from kvstore.router.router import ShardRouter
 
-SUCCESSOR_SECONDS = 0.1  # between looks for a new leader, while a call waits for the old one
+SUCCESSOR_SECONDS = 0.1  # between checks for a new leader, while a call waits for the old one
 
 
 class NodeAdmin:
@@ -232,7 +232,7 @@ class NodeAdmin:
         raise Unavailable(why, definite=not unknown)
 
     async def _ask_leader(self, shard: int, address: str, call: AdminCall[R], seconds: float) -> R:
-        """A call without an effect is given up once another node leads, since a frozen leader would never answer."""
+        """A call without an effect is abandoned once another node leads, since a frozen leader would never answer."""
         if call.operation.effect:
             return await self._peers.admin(address, call, seconds=seconds)
         loop = asyncio.get_running_loop()

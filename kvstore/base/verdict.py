@@ -99,7 +99,7 @@ def _of_absent(absent: Iterable[Absent], statuses: Sequence[documents.Status]) -
 def _of_nodes(statuses: Sequence[documents.Status]) -> Iterator[VerdictReason]:
     for status in statuses:
         ailments = reasons_of(status)
-        if "state" not in status.get("health", {}):  # before 0.5, these two flags are all that a node tells
+        if "state" not in status.get("health", {}):  # before 0.5, these two flags are all that a node reports
             flags = {Ailment.DISK_FULL: status["disk_full"], Ailment.SLOW_LOG: status.get("disk_slow")}
             texts = {Ailment.DISK_FULL: "its disk is nearly full", Ailment.SLOW_LOG: "its disk is slow"}
             ailments = {kind: texts[kind] for kind, is_set in flags.items() if is_set}

@@ -52,7 +52,7 @@ class Feature(StrEnum):
     WATCHED_DELETES = "keeping a large etcd delete for its watches across a compaction"
     FORCED_REMOVAL = "requiring force to remove a stopped node that a shard needs"
     DELETE_PAGES = "recognizing a retried REST range delete after a split or merge"
-    LOST_RECORDS = "going on without a damaged record in a shard's only copy"
+    LOST_RECORDS = "continuing without a damaged record in a shard's only copy"
 
 
 SINCE: Mapping[Feature, str] = {

@@ -40,7 +40,7 @@ class FreezeWatch:
     def __init__(self, patience: Patience = FOR_WORK) -> None:
         self._patience = patience
         self._waiting: dict[asyncio.Timeout, tuple[str, float]] = {}  # the node, and since when
-        self._checked: set[asyncio.Timeout] = set()  # those with a check under way
+        self._checked: set[asyncio.Timeout] = set()  # those with a check in progress
         self._frozen_at: dict[str, float] = {}
 
     @asynccontextmanager

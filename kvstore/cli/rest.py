@@ -238,7 +238,7 @@ class Rest:
 class Report(Rest):
     """The client of a command that only reports, and that somebody waits for.
 
-    An endpoint that is late gets company: the next is asked as well, and the first answer counts. A request that only
+    If an endpoint is slow to answer, the next is asked as well, and the first answer counts. A request that only
     one node can answer ends if that node is found frozen, unless the report `is_patient`.
     """
 

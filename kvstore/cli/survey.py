@@ -20,7 +20,7 @@ from kvstore.cli.rest import Rest
 @dataclass(frozen=True, slots=True)
 class Survey:
     members: list[Reached]
-    routes: list[documents.Route]  # empty unless the records leave something open
+    routes: list[documents.Route]  # empty unless the records are inconclusive
     verdict: Verdict
 
 

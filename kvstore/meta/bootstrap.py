@@ -159,7 +159,7 @@ class Founding:
             names = [f"{name} ({why})" if why else name for name, why in sorted(unreachable.items())]
             raise Unavailable(f"waiting for {', '.join(names)}")
         for obstacle in (founding_obstacle(config), *(state.obstacle for state in states.values())):
-            if obstacle:  # keep answering the others, and go on once the operator has removed it
+            if obstacle:  # keep answering the others, and continue once the operator has removed it
                 raise Unavailable(obstacle)
         if config.name != min(config.initial_cluster):
             return None  # the lowest name makes the list; read it in the next round

@@ -1,7 +1,7 @@
 """--first-start-file: remembers outside the data directory that this node has been a member of a cluster.
 
 An empty directory looks the same at a first start and after a lost volume. This file tells them apart. Only its
-presence counts, so no power cut can spoil it, and the nodes of a host or of a cluster may share one.
+presence counts, so no power cut can corrupt it, and the nodes of a host or of a cluster may share one.
 
 Invariant: the file is durable before the node serves, unless it cannot be written, which each start then logs.
 Invariant: unless the file is certainly absent, a node takes no part in making a new cluster. It may still join one.

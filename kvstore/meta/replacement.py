@@ -41,7 +41,7 @@ class Membership(msgspec.Struct, frozen=True):
     replaces: Former | None = None
     address: str = ""  # HOST:PORT at which the directory last started; unknown before 0.6
     is_copy: bool = False  # it was refused as one; only an operator clears this (node/duplicates)
-    diverged: str = ""  # the evidence that its files hold another history, once the cluster can do without them
+    diverged: str = ""  # the evidence that its files have diverged, once the cluster can do without them
 
 
 class Verdict(msgspec.Struct, frozen=True):

@@ -118,7 +118,7 @@ class DuplicateGuard:
             with contextlib.suppress(TimeoutError):
                 async with asyncio.timeout(WATCH_SECONDS):
                     address = await claims.get()
-            uptime_ms = self._clock.boot_ms() - started_ms  # read first, so that each side underrates its own age
+            uptime_ms = self._clock.boot_ms() - started_ms  # read first, so that each side underestimates its own age
             other = await self._ask(address)
             if other.is_node and other.boot != boot:
                 if other.uptime_ms >= uptime_ms or address == self._address:  # peers reach only the other one there
@@ -147,7 +147,7 @@ class DuplicateGuard:
         return _Answer(address, bool(found.boot), found.boot, found.uptime_ms, found.member)
 
     async def _ask_older(self, address: str) -> _Answer:
-        """A release before 0.6 tells only who it is and what is registered, which ranks below any word of gossip."""
+        """A release before 0.6 reports only its identity and the registered members. Any gossip outranks those."""
         state = await self._peers.founding(address)
         if state.cluster != self._own.cluster:
             return _Answer(address)
@@ -191,9 +191,9 @@ class DuplicateGuard:
     def _refusal(self, why: str) -> StartRefused:
         name, data = self._own.name, self._config.data
         return StartRefused(
-            f"{data} is taken for a copy of node {name}, and does not start at {self._address}: {why}. To add a node, "
+            f"{data} is treated as a copy of node {name}, and does not start at {self._address}: {why}. To add a node, "
             f"use an empty --data directory and another --name. If this is the directory to keep, stop the other "
-            f"process for good and delete {data / COPY}; this directory lacks whatever the other one has written"
+            f"process permanently and delete {data / COPY}; this directory lacks whatever the other one has written"
         )
 
 

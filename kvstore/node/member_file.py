@@ -50,7 +50,7 @@ class MemberFile:
                 return msgspec.structs.replace(msgspec.json.decode(body, type=Membership), is_copy=is_copy)
         if is_copy:
             raise StartRefused(
-                f"{self._directory} was refused as a copy; if it is none, delete {self._directory / COPY}"
+                f"{self._directory} was refused as a copy; if it is not one, delete {self._directory / COPY}"
             )
         raise DamagedRecord(f"{path} is damaged or unreadable")
 

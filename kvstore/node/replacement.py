@@ -102,7 +102,7 @@ class ReplacementUpkeep:
         obstacle = await self._obstacle()
         if not (groups := self._core.diverged()):  # the majority was on its side
             return
-        evidence = f"the files hold another history than the leader of shard {groups[0]}"
+        evidence = f"the files have diverged from the leader of shard {groups[0]}"
         if obstacle:
             self._warn("diverged", f"{evidence}; this node does not replace itself yet, because {obstacle}")
             return

@@ -180,7 +180,7 @@ def finish(executor: Executor, sessions: Sessions, deletion: Deletion) -> tuple[
     executor.locks.update(LOCK_ID, (), None)
     renumbered = Renumbered(executor.descriptor.id, revision, deletion.revision)
     for key in deletion.concurrent.puts if deletion.concurrent else ():
-        if (record := executor.store.get(executor.prefix + key)) is not None and record.version:  # not a stand-in
+        if (record := executor.store.get(executor.prefix + key)) is not None and record.version:  # not a placeholder
             executor.put_internal(executor.prefix + key, with_revision(record, renumbered))
             executor.leases.renumber(executor.prefix + key, revision)
     result = _completed(deletion.result, iter(deletion.counts), renumbered)

@@ -125,7 +125,7 @@ class Leases:
 
     def use(self, store: ShardData) -> None:
         self._store = store
-        self._outside = OutsideKeys(store)  # its counts must not outlast a stand-in
+        self._outside = OutsideKeys(store)  # its counts must not outlast a placeholder
         self.timers.use(store)
 
     def begin_entry(self) -> None:
@@ -189,7 +189,7 @@ class Leases:
 
     def renumber(self, key: bytes, revision: int) -> None:
         """Give the attachment of a full key, if it has one, the final revision of its write."""
-        if (found := self.of_key(key)) is not None and found.lease:  # a stand-in has none
+        if (found := self.of_key(key)) is not None and found.lease:  # a placeholder has none
             self._put(KEY_LEASES + key, key_lease_record(found.lease, revision))
 
     def detach(self, key: bytes, *, may_be_leased: bool = True) -> None:
@@ -200,7 +200,7 @@ class Leases:
             self._set_count(len(pairs), len(pairs) == LEASE_PAGE_MAX)
         if may_be_leased and (found := self.of_key(key)) is not None:
             self._delete(KEY_LEASES + key)
-            # The stand-in of a lost attachment has no lease, and may never have been counted.
+            # The placeholder of a lost attachment has no lease, and may never have been counted.
             self._set_count(self._attached - 1, self._uncounted or not found.lease)
             self._unlist(self._home(found.lease), [key[KEYSPACE_PREFIX_BYTES:]], self.timers.serial)
 

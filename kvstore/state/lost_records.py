@@ -1,11 +1,11 @@
 """Applies an entry although some records are lost. Only a shard's only copy may do so (replica/losses.py).
 
-An operation whose outcome depends on a lost record is refused. Any other sees a *stand-in*: the record exists, but
-says nothing. Whatever replaces or deletes it heals the loss, and a key then begins again at version 1.
+An operation whose outcome depends on a lost record is refused. Any other sees a *placeholder*: the record exists, but
+has no contents. Whatever replaces or deletes it heals the loss, and a key then begins again at version 1.
 
 Invariant: the outcome depends only on the state, the entry and the set of lost records, whether or not the disk can
            read them again.
-Invariant: no stand-in is stored or returned. History would keep it as the replaced record, so an entry that heals a
+Invariant: no placeholder is stored or returned. History would keep it as the replaced record, so an entry that heals a
            key ends the shard's history, as a restore does.
 """
 
@@ -103,8 +103,8 @@ class Attempt:
             ]
 
     def _one_by_one(self, writes: Sequence[DecodedWrite]) -> Iterator[DecodedWrite]:
-        """An operation that turns out to need a lost record runs on with its stand-in, and the entry is then repeated
-        without it. So one round finds any number of them."""
+        """An operation that turns out to need a lost record continues with its placeholder, and the entry is then
+        repeated without it. So one round finds any number of them."""
         refused = len(self.refused)
         for number, decoded in enumerate(writes):
             for at in range(len(decoded.operations) or 1):
@@ -144,7 +144,7 @@ class Attempt:
             self.decisive.add(key)
         elif key != without_plane(key) and not _detaches(self._write, key):
             self.decisive.add(key)
-        return self._stand_in(key, self._write)
+        return self._placeholder(key, self._write)
 
     def _note_loss(self, key: bytes, error: DamagedRecord) -> None:
         if (size := self._store.stored_size(key)) is None:  # it may not exist
@@ -152,7 +152,7 @@ class Attempt:
         self._lost[key] = self.found[key] = size or 0
         self.errors.append(error)
 
-    def _stand_in(self, key: bytes, decoded: DecodedWrite) -> Record | None:
+    def _placeholder(self, key: bytes, decoded: DecodedWrite) -> Record | None:
         plane, owner = key[:1], without_plane(key)
         due = dict(_due_timers(decoded, plane if plane == TIMERS else LEASE_TIMERS))
         if plane in (TIMERS, LEASE_TIMERS):  # the leader saw it run out, and a restart would have healed it

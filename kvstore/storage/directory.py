@@ -15,7 +15,7 @@ Invariant: at most one node has the directory open, even within one process.
 Invariant: once FORMAT exceeds FORMAT_VERSION_RUNNING, it is never lowered.
 Invariant: if FORMAT exists, both environments must have its id. Otherwise the directory is lost, not new: its replicas
            may have voted, so it never serves under its old ids. `lost_copies` keeps it for inspection.
-Invariant: it counts as lost only for what was seen in it. An error in looking, or a `log` or `state` that may be an
+Invariant: it counts as lost only for what was seen in it. An access error, or a `log` or `state` that may be an
            unmounted disk, refuses the start and changes nothing.
 """
 
@@ -282,8 +282,8 @@ def _require_mounted(folder: Path) -> None:
         if any(name.startswith(_STORE_FILES) for name in os.listdir(folder)):
             return
     raise StartedTooEarly(
-        f"{folder} has none of this node's files: mount its disk. If they are gone for good, remove that folder or "
-        "link, and the directory then counts as lost"
+        f"{folder} has none of this node's files: mount its disk. If they are permanently lost, remove that folder "
+        "or link, and the directory then counts as lost"
     )
 
 

@@ -42,9 +42,9 @@ class FileDamaged(DamagedRecord):
 
 
 class FilesDiverged(FileDamaged):
-    """The files are intact, but hold another history than the cluster. The next start sets them aside.
+    """The files are intact, but have diverged from the cluster's history. The next start sets them aside.
 
-    It is a FileDamaged because the program that runs the node has the same to do: stop it and start its successor.
+    It is a FileDamaged because the program that runs the node must react the same way: stop it and start its successor.
     """
 
     def __init__(self, text: str) -> None:

@@ -78,7 +78,7 @@ def grow_map(environment: lmdb.Environment) -> int:
 
 
 def load_failure(where: object, error: BaseException, *, file: str) -> StartRefused:
-    """What to raise when a store fails to load. Only an error that means damage loses a directory."""
+    """What to raise when a store fails to load. Only an error that means damage yields DirectoryLost."""
     if isinstance(error, (DamagedRecord, *DAMAGE_ERRORS)):
         return DirectoryLost(f"{where} can't be read: {error}", file=file)
     return StartRefused(f"can't load {where}: {error}")

@@ -2,7 +2,7 @@
 
     lost-moving/              a move in progress
     lost-TIME-CLUSTER-XXXX/   the files, and REASON; TIME is UTC, and CLUSTER the start of the cluster id
-    lost-TIME-diverged-XXXX/  likewise, for files that hold another history. Only an operator deletes them
+    lost-TIME-diverged-XXXX/  likewise, for files that have diverged. Only an operator deletes them
 
 The copies stay inside the data directory, which may be a mount point or a link.
 

@@ -281,7 +281,7 @@ class StateStore(Protocol):
         """Whether `get` would find a record, without reading it."""
 
     def every_key(self, start: bytes, end: bytes, *, reverse: bool = False) -> Iterator[bytes]:
-        """The keys of [start, end) for which `get` may find a record or damage. Use it up before the next write."""
+        """The keys of [start, end) for which `get` may find a record or damage. Consume it before the next write."""
 
     def stored_size(self, key: bytes) -> int | None:
         """The size that a damaged record's value appears to have, or None if the inventory does not list it."""

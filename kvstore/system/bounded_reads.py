@@ -5,7 +5,7 @@ from __future__ import annotations
 from pathlib import Path
 
 BYTES_MAX = 256 << 20  # above anything that a node writes this way
-GARBAGE = b"\xff"  # stands for content that cannot be had, and fails every checksum
+GARBAGE = b"\xff"  # replaces content that cannot be read, and fails every checksum
 
 
 def read_bounded(path: Path) -> bytes:

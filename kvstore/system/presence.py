@@ -1,9 +1,9 @@
 """Finds out whether a file is there, for code that acts on the answer.
 
-`Path.exists`, `is_dir`, `is_file`, `glob` and their twins in `os.path` take an error for "no", and each Python chooses
-other errors. tests/test_tidy.py keeps them out of the code that judges a data directory.
+`Path.exists`, `is_dir`, `is_file`, `glob` and their equivalents in `os.path` take an error for "no", and which
+errors depends on the Python. tests/test_tidy.py keeps them out of the code that judges a data directory.
 
-Invariant: a path is absent only if the system has said so. An error in looking is raised.
+Invariant: a path is absent only if the system has said so. Any other error is raised.
 """
 
 from __future__ import annotations

@@ -3,7 +3,7 @@
 import asyncio
 
 from jepsen.sim.loop import simulated
-from kvstore.api.rest.verdict import REPLICAS_A_SECOND, STAND_IN_SECONDS, VerdictEndpoint
+from kvstore.api.rest.verdict import RECORD_AGE_SECONDS_MAX, REPLICAS_A_SECOND, VerdictEndpoint
 from tests.api.sample_cluster import SampleAdmin, SampleCluster, SampleRouter
 
 
@@ -44,7 +44,7 @@ async def test_a_slow_member_counts_and_a_frozen_one_is_named():
     assert (await endpoint.current(seconds=5))["state"] == "healthy"
     admin.delays["n2"] = 3_600
     for _ in range(3):
-        await asyncio.sleep(STAND_IN_SECONDS)
+        await asyncio.sleep(RECORD_AGE_SECONDS_MAX)
         verdict = await endpoint.current(seconds=5)
     assert [one["text"] for one in verdict["reasons"]] == ["no details of n2: it did not answer in time"]
     assert admin.asked.count("n2") == 3, "one request at a time"

@@ -411,7 +411,7 @@ async def test_a_sole_voter_whose_learner_has_a_copy_does_not_diverge_from_it(in
 
 @pytest.fixture
 def attempts(monkeypatch):
-    """Is called for each attempt to apply an entry with stand-ins."""
+    """Is called for each attempt to apply an entry with placeholders."""
     monkeypatch.setattr(losses, "Attempt", attempt := Mock(wraps=losses.Attempt))
     return attempt
 

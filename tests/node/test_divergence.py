@@ -49,7 +49,7 @@ async def keys_of(cluster):
         return [item.key async for item in kv.scan()]
 
 
-async def test_the_node_sets_its_files_aside_for_good_and_is_replaced(monkeypatch):
+async def test_the_node_sets_its_files_aside_permanently_and_is_replaced(monkeypatch):
     monkeypatch.setattr(replacement, "CHECK_SECONDS", 0.0)
     monkeypatch.setattr(lost_copies, "KEEP_SECONDS", -60)
     async with LocalCluster(nodes=3, **QUICK) as cluster:

@@ -97,7 +97,7 @@ async def is_gone(cluster: LocalCluster, node: str) -> None:
 
 
 async def passes_unseen(*_: object) -> None:
-    """Stands for a check that reached nobody."""
+    """Simulates a check that reached nobody."""
 
 
 @pytest.mark.parametrize("torn", [False, True], ids=["intact", "torn"])

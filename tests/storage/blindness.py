@@ -1,4 +1,4 @@
-"""Makes looking at a file fail. The tests may run as root, whom permissions do not stop."""
+"""Makes access to a file fail. The tests may run as root, whom permissions do not stop."""
 
 import contextlib
 import errno

@@ -1,4 +1,4 @@
-"""A data directory counts as lost or damaged only for what was seen in it, never because looking failed."""
+"""A data directory counts as lost or damaged only for what was seen in it, never because access failed."""
 
 import asyncio
 import errno

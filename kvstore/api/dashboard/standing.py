@@ -1,6 +1,6 @@
 """What the verdict means for each node and shard, in the words that the dashboard and `kvctl top` show.
 
-Invariant: nothing here finds a fault. It only looks up the verdict's reasons, and adds gossip's word for a member.
+Invariant: nothing here finds a fault. It only looks up the verdict's reasons, and adds each member's gossip state.
 """
 
 from __future__ import annotations

@@ -26,7 +26,7 @@ from kvstore.service.protocol import Admin, DataService
 
 MEMBERS_SECONDS = 0.4  # for the member list of a node without a meta replica
 RECORD_SECONDS = 0.9
-STAND_IN_SECONDS = 2.0  # how long a slow member's last record counts while the next is under way
+RECORD_AGE_SECONDS_MAX = 2.0  # how long a slow member's last record is used while the next is being fetched
 REUSE_SECONDS_MIN = 0.5
 REPLICAS_A_SECOND = 1_500  # records of replicas that are gathered per second, at most
 ANSWER_SECONDS = 5.0  # well above the longest gathering
@@ -46,7 +46,7 @@ class VerdictEndpoint:
         return document(request, await self.current(seconds=ANSWER_SECONDS))
 
     async def current(self, *, seconds: float) -> Verdict:
-        """The previous verdict stands in for one that takes longer than `seconds`. Raises Unavailable without any."""
+        """Returns the previous verdict if a new one takes longer than `seconds`. Raises Unavailable without any."""
         poll = self._verdict
         if poll.answer is None or poll.age_seconds >= max(REUSE_SECONDS_MIN, self._replicas / REPLICAS_A_SECOND):
             await poll.refresh(self._gather, seconds=seconds)
@@ -82,7 +82,7 @@ class VerdictEndpoint:
         if member["state"] in ("dead", "left"):
             return Absent(name, node_id)
         await poll.refresh(partial(self._fetch, member), seconds=RECORD_SECONDS)
-        if poll.answer is not None and poll.age_seconds < STAND_IN_SECONDS:
+        if poll.answer is not None and poll.age_seconds < RECORD_AGE_SECONDS_MAX:
             return poll.answer
         is_alive = member["state"] == "alive" and (poll.error is None or poll.error.code != Code.UNAVAILABLE)
         return Absent(name, node_id, is_alive, TOO_SLOW if poll.error is None else poll.error.message)

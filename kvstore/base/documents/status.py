@@ -38,9 +38,7 @@ class Scrub(TypedDict):
 class Disk(TypedDict):
     findings: list[DiskFinding]
     scrub: Scrub
-    diverged: NotRequired[
-        Annotated[list[str], since("0.6", "Directories of another history that were set aside.", always=False)]
-    ]
+    diverged: NotRequired[Annotated[list[str], since("0.6", "Diverged directories that were set aside.", always=False)]]
 
 
 class DiskSummary(TypedDict):

@@ -3,7 +3,7 @@
 `diagnose` is a pure function of the gathered evidence; `kvctl top` also calls it on every status update. The exit code
 is 0 if there are only remarks, and 1 if there is a problem, a check was skipped or no node answers.
 
-Invariant: doctor is content only if the verdict is healthy, whatever the checks find.
+Invariant: doctor exits with 0 only if the verdict is healthy, whatever the checks find.
 Invariant: every node alert has a check (tests/cli/test_doctor_coverage), and a check that could not run is named.
 Invariant: replicas are counted over `Evidence.groups`, which includes the meta group.
 """

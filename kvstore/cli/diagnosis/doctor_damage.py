@@ -66,7 +66,7 @@ def _damaged_everywhere(evidence: Evidence) -> set[int]:
 
 
 def _stopped(evidence: Evidence, name: str, shards: set[int]) -> list[str]:
-    """The reason may name the flag with which the shard goes on."""
+    """The reason may name the flag that lets the shard continue."""
     replicas = evidence.statuses[name]["shards"] if name in evidence.statuses else []
     stopped = [one for one in replicas if one["id"] in shards and one["problem"]]
     return [f"shard {one['id']} has stopped: {visible(str(one['problem']))}" for one in stopped[:NAMED_MAX]]

@@ -76,7 +76,7 @@ def other_histories(evidence: Evidence) -> Iterator[Finding]:
             yield Finding(
                 check="diverged",
                 level=WARNING,
-                what=f"{name} held another history than the cluster, and has set its files aside in {directory}",
+                what=f"{name} had diverged from the cluster, and has set its files aside in {directory}",
                 why="the other nodes were restored from older copies, so acknowledged writes may be only there",
                 next=[
                     "to read them, follow docs/disk-snapshots.md",

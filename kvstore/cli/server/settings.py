@@ -264,7 +264,7 @@ SETTINGS = (
     Setting("scrub-rate", "scrub_bytes_per_second", _number, "BYTES",
             "Most bytes that the scrub reads per second. [4 MiB]"),
     Setting("accept-loss", "accepted_losses", _entries, "SHARD:INDEX,...",
-            "Go on without a logged write that depends on a damaged record. The stopped shard names the value."),
+            "Continue without a logged write that depends on a damaged record. The stopped shard names the value."),
     Setting("defrag-seconds", "defrag_seconds", _seconds, "SECONDS",
             "Least pause between automatic defragmentations as the disk fills; 0 = only once it is full. [3600]"),
     Setting("slow-request-ms", "slow_request_ms", _number, "MS",

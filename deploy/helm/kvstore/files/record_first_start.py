@@ -26,4 +26,4 @@ except OSError as error:
         "set the chart's rememberFirstStart to false",
         file=sys.stderr,
     )
-    sys.exit("data" not in os.listdir(volume))  # a node that is being upgraded goes on, and its next pod tries again
+    sys.exit("data" not in os.listdir(volume))  # a node that is being upgraded starts, and its next pod tries again
