@@ -24,7 +24,7 @@ from jepsen.damage.copy_plans import CopyPlan, Fault
 from jepsen.damage.inject import File
 from jepsen.damage.rounds import Result
 from jepsen.processors import processors
-from jepsen.real import disk
+from jepsen.real import disk, namespaces
 
 CLUSTERS_PER_PROCESSOR = 2  # a round waits for much of its time
 JOBS_MAX = 16  # one process checks them all
@@ -83,8 +83,10 @@ def damage(
     """
     if faults and (files or page):
         raise click.UsageError("--file and --page choose a damage, so they do not go with --fault")
-    if Fault.POWER_CUT in faults and (why := disk.lacking()):
-        raise click.UsageError(f"{why}; leave {Fault.POWER_CUT} out of --fault")
+    if Fault.POWER_CUT in faults:
+        if why := disk.lacking():
+            raise click.UsageError(f"{why}; leave {Fault.POWER_CUT} out of --fault")
+        namespaces.leave_mounts()  # or another process's new namespace could keep a disk mounted, with its power cut
     seed = random.SystemRandom().randrange(1 << 32) if seed is None else seed
     program = _program(checkout or Path(kvstore.__file__).parent.parent, scrub_seconds)
     folder = out or Path("jepsen-runs") / f"{datetime.now():%Y%m%d-%H%M%S}-damage-{seed}"
