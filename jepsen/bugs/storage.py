@@ -117,8 +117,8 @@ BUGS = (
         patches=(
             Edit(
                 "kvstore.storage.state.store:EnvStateStore.install_begin",
-                "self._submit(InstallBegin(group, start, end), nobody_waits, done)",
-                "self._submit(InstallBegin(group, start, end), nobody_waits, done)\n"
+                "self._submit(InstallBegin(group, start, end, blocks), nobody_waits, done)",
+                "self._submit(InstallBegin(group, start, end, blocks), nobody_waits, done)\n"
                 "    self._submit(InstallFinish(group, header.image, ()), nobody_waits, nobody_waits)",
             ),
         ),

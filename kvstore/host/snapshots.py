@@ -371,12 +371,12 @@ class Snapshots:
         incoming = Incoming(header=header, term=offer.term, replica=replica)
         self.incoming[offer.group] = incoming
         store, merge_apply = self.environment.state_store, self.lifecycle.merge_apply
-        index = offer.image.applied_index
+        index, absorbed = offer.image.applied_index, [one.group for one in superseded]
 
         def begin(done: Callable[[], None]) -> None:
             # Start in the same callback that makes the marks durable. A flush started meanwhile lacks this replica's
             # index and also waits for the log; it skips only data that has been discarded by then.
-            marked = partial(store.install_begin, offer.header, done, clear_to=clear_to)
+            marked = partial(store.install_begin, offer.header, done, clear_to=clear_to, absorbed=absorbed)
             merge_apply.mark(superseded, offer.group, index, marked)
 
         await self._done(begin)

@@ -14,8 +14,9 @@ Invariant: no keyspace number begins with one of these bytes. Data sorts before 
 from __future__ import annotations
 
 import struct
-from bisect import bisect_right
+from bisect import bisect_left, bisect_right
 from collections.abc import Iterable, Sequence
+from itertools import chain
 from operator import itemgetter
 
 TIMERS = b"\xf0"
@@ -31,7 +32,7 @@ BlockRange = tuple[int, int, int]
 """(origin, after, upto): the blocks that shard `origin` wrote, with a last revision in (after, upto]."""
 
 _BLOCK = struct.Struct(">cQQ")
-_START = itemgetter(0)
+_START, _END = itemgetter(0), itemgetter(1)
 
 
 def block_key(origin: int, last_revision: int) -> bytes:
@@ -48,6 +49,10 @@ def part_key(origin: int, revision: int, number: int) -> bytes:
 
 def early_parts(origin: int, provisional: int) -> BlockRange:
     return origin, EARLY + provisional - 1, EARLY + provisional
+
+
+def every_block(origin: int) -> BlockRange:
+    return origin, 0, 2 * EARLY
 
 
 def block_bounds(origin: int, after: int, upto: int) -> tuple[bytes, bytes]:
@@ -69,6 +74,16 @@ def block_ranges(history: Iterable[BlockRange]) -> list[tuple[bytes, bytes]]:
         elif after < upto:
             merged.append((origin, after, upto))
     return [block_bounds(*blocks) for blocks in merged]
+
+
+def block_ranges_except(history: Iterable[BlockRange], kept: Iterable[BlockRange]) -> list[tuple[bytes, bytes]]:
+    """Like `block_ranges`, without the keys of the kept blocks."""
+    holes, left = block_ranges(kept), []
+    for low, high in block_ranges(history):
+        inside = holes[bisect_right(holes, low, key=_END) : bisect_left(holes, high, key=_START)]
+        edges = [low, *chain.from_iterable(inside), high]
+        left += [(start, end) for start, end in zip(edges[::2], edges[1::2], strict=True) if start < end]
+    return left
 
 
 def without_plane(key: bytes) -> bytes:

@@ -9,7 +9,7 @@ Invariant: a failed commit is never retried: `on_fatal` runs once, no further `d
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any, NamedTuple, Protocol, final
 
@@ -406,10 +406,13 @@ class StateStore(Protocol):
     def may_forget(self, start: bytes, end: bytes) -> bool:
         """Whether the range has few enough unflushed changes for an install or destruction to drop in one step."""
 
-    def install_begin(self, header: SnapshotHeader, done: Done, *, clear_to: bytes = b"") -> None:
+    def install_begin(
+        self, header: SnapshotHeader, done: Done, *, clear_to: bytes = b"", absorbed: Collection[int] = ()
+    ) -> None:
         """Drop the shard's unflushed changes, durably mark its range incomplete, and clear it in bounded steps.
 
-        Pass `clear_to` if the replaced shard extended past the end of the snapshot.
+        Pass `clear_to` if the replaced shard extended past the end of the snapshot. Its history blocks go too, unless a
+        shard that is not in `absorbed` shares them.
         """
 
     def install_chunk(self, group: int, data: bytes, done: Done) -> None:

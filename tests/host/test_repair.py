@@ -85,10 +85,11 @@ async def test_a_damaged_shared_value_has_its_shard_rebuilt():
     async with scrubbed() as (world, _):
         node = world.others(await world.leader())[0]
         _, value = await share_a_value(world, node)
+        intact = node.disk.state_env.current.data[value]
         node.disk.state_env.flip(value, 0)
         await world.until(lambda: findings(node) == [(STATE_FILE, SHARD, "rebuilt")], seconds=70)
         assert node.states.get(PREFIX[1:] + b"shared").value == b"a long value"
-        assert value not in node.disk.state_env.current.data
+        assert node.disk.state_env.current.data[value] == intact
 
 
 @simulated

@@ -13,7 +13,7 @@ from msgspec.structs import replace
 from kvstore.base.errors import DamagedRecord
 from kvstore.base.shards import keyspace_range
 from kvstore.storage.keys import DATA
-from kvstore.storage.planes import TIMERS, block_key
+from kvstore.storage.planes import TIMERS, block_key, block_ranges, block_ranges_except, in_ranges
 from kvstore.storage.protocol import Record, SnapshotHeader, StateStore
 from kvstore.storage.state import jobs
 from kvstore.storage.state.chunks import decode_chunk, encode_chunk
@@ -127,6 +127,56 @@ async def test_install_keeps_its_blocks_while_it_lasts(backend: Backend, ending:
     assert store.has_garbage or ending == "finish"
     await flush(store, {})
     assert await blocks(store) == ([1, 2] if ending == "finish" else [])
+
+
+@pytest.mark.parametrize("old", ["flushed", "frozen", "unflushed"])
+async def test_install_replaces_the_blocks_of_another_history(backend: Backend, old: str) -> None:
+    """Shard 3 shares block 1. The other history has a block inside the snapshot's span, and one after it."""
+    store = backend.state()
+    put_blocks(store, 1, 3)
+    await flush(store, {2: ((2, 0, 3),), 3: ((2, 0, 1),)})
+    header, chunks = take_snapshot(store, 2)
+    for revision in (2, 3, 4):
+        store.put(block_key(2, revision), Record(b"abandoned", 1, 1, 1))
+    if old == "flushed":
+        await flush(store, {2: ((2, 0, 4),)})
+    elif old == "frozen":
+        store.freeze()
+    await durable(partial(store.install_begin, header))
+    if old == "frozen":
+        await durable(partial(store.write_frozen, changes({2: ((2, 0, 4),)})))
+    assert await blocks(store) == [1]
+    await install(store, header, chunks)
+    put_blocks(store, 5)
+    await flush(store, {2: ((2, 0, 5),)})
+    assert await blocks(store) == [1, 3, 5]
+    assert store.get(block_key(2, 3)) == RECORD
+
+
+@pytest.mark.parametrize(("absorbed", "left"), [((), [1, 2]), ((2,), [])])
+async def test_install_replaces_the_blocks_of_absorbed_shards(backend: Backend, absorbed: tuple, left: list) -> None:
+    store = backend.state()
+    put_blocks(store, 1, 2)
+    await flush(store, {2: ((2, 0, 2),)})
+    header = SnapshotHeader(3, replace(image(1), history=((2, 0, 2),)), *keyspace_range(3))
+    await durable(partial(store.install_begin, header, absorbed=absorbed))
+    assert await blocks(store) == left
+
+
+def test_block_ranges_except_agrees_with_sets() -> None:
+    rng = random.Random(1)
+    keys = [block_key(origin, revision) for origin in (1, 2) for revision in range(12)]
+
+    def draw() -> list:
+        return [(rng.randint(1, 2), *sorted(rng.choices(range(11), k=2))) for _ in range(rng.randint(0, 4))]
+
+    def covered(ranges: list) -> set:
+        return {key for key in keys if in_ranges(key, ranges)}
+
+    for _ in range(500):
+        history, kept = draw(), draw()
+        expected = covered(block_ranges(history)) - covered(block_ranges(kept))
+        assert covered(block_ranges_except(history, kept)) == expected
 
 
 async def test_collection_uses_bounded_transactions(monkeypatch: pytest.MonkeyPatch) -> None:

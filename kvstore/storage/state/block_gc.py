@@ -6,6 +6,8 @@ child or merge target, is listed by an image as of that freeze, is in the active
 Invariant: the blocks of an image that is removed after a freeze are kept until the next freeze is flushed.
 Invariant: an install keeps its blocks from its beginning. Jobs run in order, so an earlier collection cannot delete
            what its chunks write.
+Invariant: after an install, the shard's spans hold only the blocks that it brought or later wrote. The replaced replica
+           may have had another history, with other blocks at the same revisions.
 Invariant: nothing here is stored. A collection covers all blocks, so it also completes one that a crash interrupted.
 """
 
@@ -16,7 +18,7 @@ from dataclasses import dataclass
 from itertools import chain
 
 from kvstore.storage.keys import DATA
-from kvstore.storage.planes import HISTORY, HISTORY_END, BlockRange, block_ranges
+from kvstore.storage.planes import HISTORY, HISTORY_END, BlockRange, block_ranges, block_ranges_except, every_block
 from kvstore.storage.protocol import ShardImage
 from kvstore.storage.state.jobs import StateWork
 
@@ -49,8 +51,14 @@ class BlockCollector:
             self._released.update(image.history)
             self.wants_flush = True
 
-    def begin_install(self, group: int, image: ShardImage) -> None:
+    def begin_install(self, group: int, image: ShardImage, others: Iterable[ShardImage]) -> list[tuple[bytes, bytes]]:
+        """Return the blocks that the install replaces: the shard's own and those in its spans, unless another shard
+        lists them. Flushed images suffice, because a snapshot waits until no split or merge of its range is unflushed.
+        """
+        shared = chain.from_iterable(one.history for one in chain(others, self._installing.values()))
+        replaced = block_ranges_except([every_block(group), *image.history], shared)
         self._installing[group] = image
+        return replaced
 
     def end_install(self, group: int) -> None:
         """The group's install, if any, has finished or was superseded."""

@@ -95,13 +95,15 @@ class InstallBegin:
     group: int
     start: bytes
     end: bytes
+    blocks: Sequence[Pair] = ()
 
     def run(self, work: StateWork) -> None:
         key = incomplete_key(self.group)
         with work.transaction(paced=False) as txn:
             txn.put(key, records.encode_struct(key, (self.start, self.end)))
             txn.delete(image_key(self.group))
-        work.clear(stored_ranges(self.group, self.start, self.end))
+        blocks = [(DATA + low, DATA + high) for low, high in self.blocks]
+        work.clear(stored_ranges(self.group, self.start, self.end) + blocks)
 
 
 @dataclass(frozen=True, slots=True)

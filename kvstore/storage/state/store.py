@@ -14,7 +14,7 @@ from __future__ import annotations
 import asyncio
 import sys
 from abc import ABC, abstractmethod
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from functools import partial
 from heapq import merge
 from itertools import groupby
@@ -515,12 +515,17 @@ class EnvStateStore(ABC):
     def may_forget(self, start: bytes, end: bytes) -> bool:
         return self._tables.count_unflushed(start, end) <= self.forgotten_at_once
 
-    def install_begin(self, header: SnapshotHeader, done: Done, *, clear_to: bytes = b"") -> None:
+    def install_begin(
+        self, header: SnapshotHeader, done: Done, *, clear_to: bytes = b"", absorbed: Collection[int] = ()
+    ) -> None:
         group, start, end = header.group, header.start, max(header.end, clear_to)
         self._mark_incomplete(group, start, end)
         self._installs[group] = InstallProgress(group, start, header.end, header.image.history)
-        self._blocks.begin_install(group, header.image)
-        self._submit(InstallBegin(group, start, end), nobody_waits, done)
+        others = [image for other, image in self._images.items() if other not in absorbed]
+        blocks = self._blocks.begin_install(group, header.image, others)
+        if forgotten := self._tables.forget(blocks):
+            self.free(dismantled(forgotten))
+        self._submit(InstallBegin(group, start, end, blocks), nobody_waits, done)
 
     def install_chunk(self, group: int, data: bytes, done: Done) -> None:
         progress = self._installs.get(group)

@@ -8,7 +8,7 @@ Invariant: a flush never overwrites an install or destruction that began after i
 from __future__ import annotations
 
 from bisect import bisect_left, bisect_right
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping, Sequence
 
 from kvstore.storage.keys import DATA
 from kvstore.storage.planes import plane_ranges
@@ -96,9 +96,12 @@ class Tables:
     def forget_shard(self, group: int, start: bytes, end: bytes) -> list[object]:
         """Drop the shard's unflushed changes and return them for the caller to free. Blocks may be shared, and stay."""
         self._forgotten.add(group)
+        return self.forget(plane_ranges(start, end))
+
+    def forget(self, ranges: Sequence[tuple[bytes, bytes]]) -> list[object]:
         forgotten: list[object] = []
         for table in self._unflushed:
-            for low, high in plane_ranges(start, end):
+            for low, high in ranges:
                 forgotten += table.forget_range(low, high)
         return forgotten
 
