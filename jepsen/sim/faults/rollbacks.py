@@ -3,8 +3,9 @@
 The snapshots are taken in the fault phase, but restored only after the final reads, so the workloads' histories are
 judged as usual. Markers, which are written once and never deleted, show which history a node holds.
 
-Invariant: a node that has applied a marker still has it at the end, or the cluster has, or the node has set its files
-    aside. Every marker that was acknowledged before the first snapshot is in every history.
+Invariant: a replica that has applied a marker still has it at the end, or the cluster has, or its node has set its
+    files aside, or it was removed before any leader compared its log.
+Invariant: every marker that was acknowledged before the first snapshot is in every history.
 Invariant: the cluster must serve again and converge, unless its members or replica sets have changed or shards have
     merged since the first snapshot, or a disk is damaged: a shard may then have no majority left. Convergence is also
     excused if several nodes have diverged, since each may need the others. The verdict must then name what is wrong.
@@ -16,6 +17,7 @@ import asyncio
 import contextlib
 import itertools
 import random
+from typing import NamedTuple
 
 from jepsen.sim.cluster import POLL_SECONDS, SimCluster, SimulationError
 from jepsen.sim.convergence import Floors, missing, too_much
@@ -29,6 +31,7 @@ from kvstore.base.errors import DamagedRecord, KVError
 from kvstore.base.ids import DEFAULT_KEYSPACE
 from kvstore.base.shards import keyspace_prefix, user_bounds
 from kvstore.replica.condition import Condition
+from kvstore.replica.replica import Replica
 
 PREFIXES = (b"!marker/", b"~marker/")  # before and after the workloads' keys, so usually in two shards
 MARKER_SECONDS = 0.1
@@ -43,6 +46,13 @@ CONVERGE_SECONDS_MAX = 60.0
 SERVE_SECONDS_MAX = 20.0
 
 
+class Holder(NamedTuple):
+    name: str  # of the node
+    set_aside: int  # the directories that it had set aside
+    shard: int
+    replica_id: int
+
+
 class Rollback(Fault):
     seconds = (0.0, 0.0)
 
@@ -55,7 +65,8 @@ class Rollback(Fault):
         self._acknowledged: set[bytes] = set()
         self._safe: set[bytes] = set()  # acknowledged before the first snapshot
         self._started: list[str] = []
-        self._held: dict[tuple[str, int], set[bytes]] = {}  # by node, and the directories that it had set aside
+        self._held: dict[Holder, set[bytes]] = {}
+        self._diverged: set[Holder] = set()
 
     def count(self, nodes: int) -> int:
         """How many are restored."""
@@ -155,12 +166,23 @@ class Rollback(Fault):
     async def _supervise(self) -> None:
         """Note the markers that each node has applied, and restart the nodes that the cluster has refused."""
         for look in itertools.count():
-            for name in self.cluster.serving:
-                life = name, self.cluster.machines[name].set_aside
-                self._held.setdefault(life, set()).update(self._markers_on(name))
+            markers = {name: self._markers_on(name) for name in self.cluster.serving}
+            for holder, replica in self._holders().items():
+                if replica.state is not None and (shard := replica.state.descriptor).keyspace == DEFAULT_KEYSPACE:
+                    own = (key for key in markers[holder.name] if shard.covers(keyspace_prefix(shard.keyspace) + key))
+                    self._held.setdefault(holder, set()).update(own)
+                if replica.raw.diverged:
+                    self._diverged.add(holder)
             if look % LOOKS_PER_RESTART == 0:
                 self.cluster.start(*self._started)
             await asyncio.sleep(POLL_SECONDS)
+
+    def _holders(self) -> dict[Holder, Replica]:
+        machines = self.cluster.machines
+        return {
+            Holder(name, machines[name].set_aside, one.group, one.replica_id): one
+            for name, one in self.cluster.replicas()
+        }
 
     def _markers_on(self, name: str) -> set[bytes]:
         node = self.cluster.machines[name].node
@@ -216,9 +238,11 @@ class Rollback(Fault):
         kept = {key for name in self.cluster.serving for key in self._markers_on(name)}
         if lost := safe - kept:
             raise Broken("rollback", f"{min(lost)!r} was written before the first snapshot, and is lost")
-        for (name, set_aside), held in self._held.items():
-            if (lost := held - kept) and self.cluster.machines[name].set_aside == set_aside:
-                raise Broken("rollback", f"{name} has dropped {min(lost)!r} without setting its files aside")
+        compared = self._diverged | self._holders().keys()
+        for holder, held in self._held.items():
+            is_set_aside = self.cluster.machines[holder.name].set_aside > holder.set_aside
+            if (lost := held - kept) and holder in compared and not is_set_aside:
+                raise Broken("rollback", f"{holder.name} has dropped {min(lost)!r} without setting its files aside")
 
 
 def _unequal(cluster: SimCluster) -> str | None:
