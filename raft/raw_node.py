@@ -626,10 +626,10 @@ class RawNode:
         """True from LogDiverged until this replica commits an entry in a later term."""
         return self._core.diverged
 
-    def is_behind(self, *, index: int, term: int) -> bool:
-        """Whether that entry can come after all those committed here. If not, a snapshot at it is never installed."""
-        log = self._core.log
-        return index > log.commit and not log.contradicts(index=index, term=term)
+    def contradicts(self, *, index: int, term: int) -> bool:
+        """Whether a log with that entry cannot also have those committed here. A leader's append that follows it
+        raises LogDiverged."""
+        return self._core.log.contradicts(index=index, term=term)
 
     def has_stored(self, peer: int, index: int) -> bool:
         """Whether this replica leads, and knows that the peer has stored its log up to the index."""

@@ -101,7 +101,7 @@ class HostCore:
         self.rebuildable: list[Replica] = []  # corrupt replicas that have heard from a leader
         self.frozen: dict[int, Replica] = {}  # merge sources, by group
         self.removed: dict[int, Replica] = {}  # removed members awaiting destruction, by group
-        self._contradicted: set[int] = set()  # see `diverged`
+        self._contradicted: set[int] = set()  # spares `diverged` a visit to every replica
         config = environment.config
         self._election_ticks = election_ticks = election_ticks_of(config)
         self.liveness = Liveness(silent_ticks_max=election_ticks, tick_ms=config.tick_ms)

@@ -3,8 +3,8 @@
 During an installation the replica's Raft core receives no messages or ticks, so the checks made on the offer still hold
 when the installation completes.
 
-Invariant: a snapshot is accepted only if it is newer than the local commit index and overlaps no other live or
-           installing replica.
+Invariant: a snapshot is accepted only if it is newer than the local commit index, does not contradict the entry there,
+           and overlaps no other live or installing replica.
 Invariant: the state's last transaction precedes the log reset. Startup repairs a crash between the two.
 Invariant: all snapshots together process one chunk or session batch per event loop iteration (`LongWork`).
 """
@@ -73,6 +73,10 @@ class SnapshotOffer(msgspec.Struct, array_like=True, frozen=True):
     def message(self) -> Message:
         meta = SnapshotMeta(self.image.applied_index, self.image.applied_term, image_conf_state(self.image))
         return Message(MessageType.SNAPSHOT, to_id=self.to_id, from_id=self.from_id, term=self.term, snapshot=meta)
+
+    def append_after(self, index: int, term: int) -> Message:
+        """The empty append that the leader would send if its log still had that entry."""
+        return Message(MessageType.APPEND, self.to_id, from_id=self.from_id, term=self.term, index=index, log_term=term)
 
 
 _encode = msgspec.msgpack.Encoder().encode
@@ -350,13 +354,8 @@ class Snapshots:
         raw = replica.raw
         if offer.term < raw.term:
             raise SnapshotRefused(f"the snapshot's term {offer.term} is stale; this replica is in term {raw.term}")
-        if replica.state is not None and not raw.is_behind(
-            index=offer.image.applied_index, term=offer.image.applied_term
-        ):
-            self._step(replica, offer.message)  # Raft replies with its current position, or finds that it has diverged
-            raise SnapshotRefused("the snapshot is not newer than the receiver's commit index")
-        if replica.diverged:
-            raise SnapshotRefused("the receiver's replica has diverged, and its files must be set aside first")
+        if replica.state is not None:
+            self._require_ancestor(replica, offer)
         superseded = self._replaced_by(offer)  # check again after the await
         # Also clear old data past the snapshot's end, which no local replica will own.
         held = [one.state.descriptor.end for one in (replica, *superseded) if one.state is not None]
@@ -382,6 +381,18 @@ class Snapshots:
         await self._done(begin)
         merge_apply.leave(superseded, offer.group)
         return incoming
+
+    def _require_ancestor(self, replica: Replica, offer: SnapshotOffer) -> None:
+        """Raise SnapshotRefused unless the snapshot can descend from the entries that the replica has committed."""
+        raw = replica.raw
+        index, term = offer.image.entry_near(raw.commit)
+        if raw.contradicts(index=index, term=term):
+            self._step(replica, offer.append_after(index, term))  # Raft finds that it has diverged
+        if raw.diverged:
+            raise SnapshotRefused("the receiver's replica has diverged, and its files must be set aside first")
+        if offer.image.applied_index <= raw.commit:
+            self._step(replica, offer.message)  # Raft replies with its current position
+            raise SnapshotRefused("the snapshot is not newer than the receiver's commit index")
 
     def _replaced_by(self, offer: SnapshotOffer) -> list[Replica]:
         """Return the merged-away replicas that the snapshot replaces. Raises SnapshotRefused while another shard

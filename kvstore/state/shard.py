@@ -81,12 +81,15 @@ from kvstore.storage.planes import TIMERS
 from kvstore.storage.protocol import ShardChange, ShardImage
 from raft.types import ConfState
 
+ENDED_TERMS_MAX = 16  # a snapshot's receiver compares its log with them, since the leader's log no longer has them
+
 
 class ShardState:
     """See the module. Everything but `group` changes only by the apply methods."""
 
     __slots__ = (
         "_cut_off",
+        "_ended_terms",
         "_executor",
         "_flushed_bytes",
         "_frozen_bytes",
@@ -121,6 +124,7 @@ class ShardState:
         self.absorbed = meta.absorbed
         self.applied_index = image.applied_index
         self.applied_term = image.applied_term
+        self._ended_terms = image.ended_terms  # not replicated: a replica knows none from before its upgrade
         self.conf_state = conf_from_tuple(image.conf_state)
         self.dirty = False  # anything applied since the last `change`
         self._limits = meta.limits
@@ -577,8 +581,10 @@ class ShardState:
         assert term >= self.applied_term
 
     def _advance(self, index: int, term: int) -> None:
+        if term != self.applied_term:
+            self._ended_terms = (*self._ended_terms, (self.applied_index, self.applied_term))[-ENDED_TERMS_MAX:]
+            self.applied_term = term
         self.applied_index = index
-        self.applied_term = term
         self.dirty = True
 
     def _apply_plainly(self, decoded: DecodedWrite) -> list[Result]:
@@ -671,9 +677,8 @@ class ShardState:
         blocks = () if self.history is None else self.history.blocks()
         if self.deletion is not None and self.deletion.recorded:
             blocks += (self.deletion.blocks(self.group),)
-        return ShardImage(
-            self.applied_index, self.applied_term, conf_state, encode_meta(meta), self._flushed_bytes, blocks
-        )
+        position = self.applied_index, self.applied_term
+        return ShardImage(*position, conf_state, encode_meta(meta), self._flushed_bytes, blocks, self._ended_terms)
 
     def change(self, *, is_only_copy: bool = False) -> ShardChange:
         """Return the changes to flush since the last call. Call in the same step as `store.freeze()`."""

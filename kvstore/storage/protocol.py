@@ -202,6 +202,13 @@ class ShardImage(msgspec.Struct, frozen=True, array_like=True):
     meta: bytes  # descriptor, revision, stamp, floor, ... (kvstore/state/shard_meta)
     data_bytes: int | None = None  # size of all flushed keys and values; None = stored in `meta`
     history: tuple[BlockRange, ...] = ()  # the history blocks that the shard needs
+    ended_terms: tuple[tuple[int, int], ...] = ()  # the last (index, term) of the latest terms before `applied_term`
+
+    def entry_near(self, index: int) -> tuple[int, int]:
+        """The (index, term) of the applied entry that is nearest to `index`, among those whose term is known."""
+        ends = (*self.ended_terms, (self.applied_index, self.applied_term))
+        index = min(max(index, ends[0][0]), self.applied_index)
+        return index, next(term for last, term in ends if last >= index)
 
 
 @dataclass(slots=True)

@@ -37,7 +37,7 @@ def test_an_append_that_contradicts_a_committed_entry_is_reported_and_not_acknow
 @pytest.mark.parametrize(("index", "term"), [(3, 5), (4, 1), (9, 1)])
 def test_so_is_a_snapshot(index, term):
     replica = Lone(terms=[1, 1, 2, 2], commit=4)
-    assert not replica.node.is_behind(index=index, term=term)
+    assert replica.node.contradicts(index=index, term=term)
     with pytest.raises(LogDiverged):
         replica.step(SNAPSHOT, term=5, snapshot=SnapshotMeta(index, term, ConfState((1, 2, 3))))
 

@@ -9,6 +9,7 @@ import pytest
 from kvstore.base.health import Ailment
 from kvstore.host import replica_factory
 from kvstore.replica.condition import Condition
+from kvstore.state.shard import ENDED_TERMS_MAX
 from kvstore.storage.protocol import LogWrite
 from kvstore.transport.protocol import GroupMessage
 from kvstore.wire.stream import Results
@@ -36,8 +37,16 @@ async def elect_another(world):
     await asyncio.sleep(1)
 
 
+async def compact(world, nodes):
+    await elect_another(world)
+    await write(world, b"restored", 3)
+    for node in nodes:
+        node.environment.log_store.submit([LogWrite(group=SHARD, compact_to=node.replica.raw.commit - 1)], lambda: None)
+    await asyncio.sleep(1)
+
+
 @contextlib.asynccontextmanager
-async def two_histories(*, elections=0, old=20, new=5, restarts=False):
+async def two_histories(*, elections=0, old=20, new=5, restarts=False, compacts=False):
     """Yields the world and the node that holds the original history, just after that has started again."""
     async with World(flush_interval_ms=200) as world:
         *restored, newest = world.founders
@@ -55,6 +64,8 @@ async def two_histories(*, elections=0, old=20, new=5, restarts=False):
             node.disk = disk
             await node.boot()
         await write(world, b"restored", new)
+        if compacts:
+            await compact(world, restored)
         await newest.boot()
         yield world, newest
 
@@ -79,6 +90,29 @@ async def test_the_replica_is_reported_and_not_counted(elections, new):
     """After one election, both histories would go on in the same term if the restarted nodes skipped none."""
     async with two_histories(elections=elections, new=new) as (world, newest):
         await assert_only_it_diverges(world, newest)
+
+
+@pytest.mark.parametrize("elections", [0, 2])
+@simulated
+async def test_a_snapshot_does_not_replace_another_history(elections):
+    async with two_histories(elections=elections, new=40, compacts=True) as (world, newest):
+        await assert_only_it_diverges(world, newest)
+
+
+@pytest.mark.parametrize("elections", [0, 2, ENDED_TERMS_MAX + 2])
+@simulated
+async def test_a_replica_that_only_lags_takes_the_snapshot(elections):
+    async with World(flush_interval_ms=200) as world:
+        *others, late = world.founders
+        await write(world, b"shared", 3)
+        await late.crash()
+        for _ in range(elections):
+            await elect_another(world)
+        await compact(world, others)
+        await late.boot()
+        await world.until(lambda: late.environment.metrics.snapshots_installed)
+        assert late.replica.condition is Condition.SOUND
+        assert len(late.replica.state.image().ended_terms) <= ENDED_TERMS_MAX
 
 
 @simulated
