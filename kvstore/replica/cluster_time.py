@@ -94,10 +94,13 @@ class ClusterTime:
         return boot_ms + ahead[(len(ahead) - 1) // 2]
 
     def for_first_stamp(self) -> int:
-        """The local clock if the median confirms it. The median trails true time by the delay of the peers' reports,
-        and a write stamped by it would count as made before a time that it followed."""
+        """The local clock if it is within JUMP_MS of the median, or else the median.
+
+        Delayed reports make the median too low, and a stall that lengthens a round trip makes it too high. A write
+        stamped by it could count as made before a time that it followed, or after one that it preceded.
+        """
         median, local = self.wall_ms(), self._clock.wall_ms()
-        return local if 0 < local - median <= JUMP_MS else median
+        return local if abs(local - median) <= JUMP_MS else median
 
     def for_shard(self, adopted: Correction, wall_ms: int) -> int:
         """The stamp that a shard aims for. It skips to a newer correction only through its log, which keeps the skip

@@ -13,6 +13,7 @@ from kvstore.base.time_corrections import UNCORRECTED
 from kvstore.host.abdication import Abdication
 from kvstore.operations import Put
 from kvstore.replica.cluster_time import CLOCKS_MAX, ClusterTime
+from kvstore.state.stamp import JUMP_MS
 from kvstore.wire.stream import Results
 from tests.replica.splits import mutate_shard
 from tests.replica.world import SHARD, World, simulated
@@ -133,11 +134,14 @@ def test_the_time_for_clients_has_not_expired_in_a_shard_that_is_ahead() -> None
     assert ClusterTime(ClockAt(WALL)).for_clients(UNCORRECTED.last, [WALL], WALL + HOUR) == WALL + HOUR - 300_000
 
 
-@pytest.mark.parametrize(("behind", "expected"), [(300, WALL), (HOUR, WALL - HOUR), (-300, WALL + 300)])
-def test_late_reports_of_peers_do_not_backdate_a_first_stamp(behind: int, expected: int) -> None:
+@pytest.mark.parametrize(
+    ("ahead", "expected"),
+    [(-HOUR, WALL - HOUR), (-JUMP_MS, WALL), (250, WALL), (JUMP_MS, WALL), (JUMP_MS + 1, WALL + JUMP_MS + 1)],
+)
+def test_errors_in_measuring_the_peers_do_not_move_a_first_stamp(ahead: int, expected: int) -> None:
     time = ClusterTime(ClockAt(WALL))
     for node in ("n2", "n3"):
-        time.on_peer_clock(node, WALL - behind)
+        time.on_measured(node, node, WALL + ahead)
     assert time.for_first_stamp() == expected
 
 
