@@ -33,7 +33,7 @@ def said(verdict):
 
 
 HEALTHY = ("healthy", [])
-N3_ASTRAY = ("degraded", [("not_following", ["n3"], [2])])
+N3_NOT_FOLLOWING = ("degraded", [("not_following", ["n3"], [2])])
 ELECTING = {"role": "candidate", "leader": None, "term": 3}
 
 
@@ -62,7 +62,7 @@ def test_a_healthy_cluster(old):
 )
 def test_a_replica_that_does_not_follow_is_named(changes, cause):
     verdict = judge(records(**changes))
-    assert said(verdict) == N3_ASTRAY
+    assert said(verdict) == N3_NOT_FOLLOWING
     assert verdict["reasons"][0]["text"].startswith("n3 does not follow in shard 2: ")
     assert cause in verdict["reasons"][0]["text"]
 
@@ -85,7 +85,7 @@ def test_ordinary_changes_raise_no_alarm(changes):
 
 def test_the_leader_of_the_highest_term_counts():
     deposed = {"role": "leader", "term": 1, "peers": [{"node": "n2", "replica_id": 2, "voter": True, "pace": "silent"}]}
-    assert said(judge(records(n1={"peers": peers(n3="silent")}, n3=deposed))) == N3_ASTRAY
+    assert said(judge(records(n1={"peers": peers(n3="silent")}, n3=deposed))) == N3_NOT_FOLLOWING
 
 
 @pytest.mark.parametrize("changes", [{"n3": ELECTING | {"following": False}}, {"old": True}])

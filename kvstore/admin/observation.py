@@ -262,7 +262,7 @@ class Observation:
             "bounds": list(metrics.commit_seconds.bounds),
             "failed": [one.group for one in self._host.core.replicas.values() if one.failed][:LISTED_MAX],
             "damaged": [one.group for one in self._host.core.replicas.values() if one.healing.damaged][:LISTED_MAX],
-            "astray": self._host.following.shards_astray(),
+            "not_following": self._host.following.shards_not_following(),
             "disk_full": environment.disk_full,
             "disk_slow": environment.health.record.is_stalled,
             "health": state_of(environment.health.record),

@@ -408,7 +408,7 @@ def standby_of(
             node: {
                 *pulse.get("failed", ()),
                 *pulse.get("damaged", ()),
-                *pulse.get("astray", ()),
+                *pulse.get("not_following", ()),
                 *lagging.get(node, ()),
             }
             for node, pulse in answers.items()

@@ -96,7 +96,7 @@ class NodeStatus:
     def _replica_status(self, replica: Replica) -> documents.ReplicaStatus:
         raw = replica.raw
         leader = self._environment.address_of(replica.leader_node)
-        astray = self._host.following.astray(replica)
+        not_following = self._host.following.not_following(replica)
         status: documents.ReplicaStatus = {
             "id": replica.group,
             "replica_id": replica.replica_id,
@@ -112,10 +112,10 @@ class NodeStatus:
             "first_index": replica.log.first_index(),
             "damaged": replica.healing.damaged,
             "revision": replica.state.revision if replica.state else 0,
-            "following": replica.replica_id not in astray,
+            "following": replica.replica_id not in not_following,
         }
         if replica.is_leader:
-            status["peers"] = self._host.following.peers(replica, astray)
+            status["peers"] = self._host.following.peers(replica, not_following)
         elif replica.removed or self._router.route_of(replica.group) is None:
             status["retired"] = True
         return status

@@ -162,7 +162,7 @@ class _Shards:
         self._answered = {status["name"] for status in statuses}
         self._unchecked = {name for name, one in absent.items() if one.is_alive}
         self._down = absent.keys() - self._unchecked
-        self._astray: dict[tuple[str, str], list[int]] = {}  # shards, by node and cause
+        self._not_following: dict[tuple[str, str], list[int]] = {}  # shards, by node and cause
         # Unless the records may lack some shards, a route without a replica is only out of date.
         self.held: dict[int, _Held] = {shard: [] for shard in (META_SHARD, *(routes if may_lack_some else ()))}
         for status in statuses:
@@ -178,7 +178,7 @@ class _Shards:
             if shards := sorted(outages.get(kind, ())):
                 nodes = {name for shard in shards for name, _ in self.held[shard]}
                 yield _reason(kind, f"{text}: {shards_text(shards)}", nodes, shards)
-        for (name, cause), shards in sorted(self._astray.items()):
+        for (name, cause), shards in sorted(self._not_following.items()):
             text = f"{name} does not follow in {shards_text(sorted(shards))}: {cause}"
             yield _reason(Fault.NOT_FOLLOWING, text, [name], shards)
 
@@ -204,7 +204,7 @@ class _Shards:
         return None if 2 * votes > voters else Fault.NO_QUORUM
 
     def _note(self, shard: int, name: str, cause: str | None) -> None:
-        if cause and (shards := self._astray.setdefault((name, cause), []))[-1:] != [shard]:
+        if cause and (shards := self._not_following.setdefault((name, cause), []))[-1:] != [shard]:
             shards.append(shard)
 
     def _may_have_leader(self, shard: int, held: _Held) -> bool:

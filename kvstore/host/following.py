@@ -58,11 +58,11 @@ class Following:
             if marks.is_resting and raw.asleep and latest == marks.latest:
                 continue
             marks.due, marks.latest = marks.latest, latest
-            astray = _out_of_step(replica, marks)
-            marks.deadlines_ms = {member: marks.deadlines_ms.get(member, deadline_ms) for member in astray}
-            marks.is_resting = raw.asleep and not astray and marks.due == latest
+            not_following = _out_of_step(replica, marks)
+            marks.deadlines_ms = {member: marks.deadlines_ms.get(member, deadline_ms) for member in not_following}
+            marks.is_resting = raw.asleep and not not_following and marks.due == latest
 
-    def astray(self, replica: Replica) -> dict[int, Pace]:
+    def not_following(self, replica: Replica) -> dict[int, Pace]:
         """The members that do not follow, by replica id: the replica itself, and its peers if it leads."""
         if not self._has_looked:
             self.look()
@@ -73,23 +73,23 @@ class Following:
         overdue = [member for member, deadline_ms in marks.deadlines_ms.items() if deadline_ms <= now_ms]
         return {member: pace for member, pace in _out_of_step(replica, marks).items() if member in overdue}
 
-    def shards_astray(self) -> list[int]:
+    def shards_not_following(self) -> list[int]:
         """Those whose local replica does not follow, by its own account."""
         return [
             group
             for group, replica in self._replicas.items()
             if replica.condition is not Condition.SOUND
             or replica.healing.damaged
-            or replica.replica_id in self.astray(replica)
+            or replica.replica_id in self.not_following(replica)
         ]
 
-    def peers(self, leader: Replica, astray: Mapping[int, Pace]) -> list[Peer]:
+    def peers(self, leader: Replica, not_following: Mapping[int, Pace]) -> list[Peer]:
         return [
             {
                 "node": self._environment.name_of(one.node),
                 "replica_id": one.replica_id,
                 "voter": one.role == ReplicaRole.VOTER,
-                "pace": astray.get(one.replica_id, Pace.FOLLOWING).value,
+                "pace": not_following.get(one.replica_id, Pace.FOLLOWING).value,
             }
             for one in (leader.state.descriptor.replicas if leader.state else ())
             if one.replica_id != leader.replica_id

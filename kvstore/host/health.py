@@ -210,7 +210,7 @@ class HealthMonitor:
     def _divergence(self) -> str:
         groups = self._core.diverged()
         others = f" and {len(groups) - 1} more" if len(groups) > 1 else ""
-        return f"it holds another history than the leader of shard {groups[0]}{others}" if groups else ""
+        return f"its log contradicts the leader of shard {groups[0]}{others}" if groups else ""
 
     def _wrong_clock(self) -> str:
         offset_ms = self._environment.cluster_time.offset_ms()

@@ -5,7 +5,7 @@ Read replica.py first. Imports go from a line of this table to earlier lines, an
     admission, backlog                           what work costs, and how much of it may wait
     requests, proposals, read_queue              requests and the queues in which they wait
     condition, healing                           what a damaged replica still does, and when it votes again
-    losses                                       how a shard's only copy goes on without a damaged record
+    losses                                       how a shard's only copy continues without a damaged record
     environment, frames, bulk_reads, ...         node-wide services and self-contained rules
     replica                                      accepts writes, produces Readys
     read_path                                    accepts and serves a replica's reads

@@ -46,7 +46,7 @@ class OutcomeUnknown(Exception):
         super().__init__()
         self.reason = (
             "the outcome of a write from before the restart depends on a damaged record; "
-            f"to go on without it, start the node with --accept-loss {group}:{index}"
+            f"to continue without it, start the node with --accept-loss {group}:{index}"
         )
 
 
@@ -120,7 +120,7 @@ class Losses:
         return all(has_no_copy(one.replica_id, one.kind == ConfChangeKind.ADD_LEARNER) for one in added)
 
     def require_only_copy(self, state: ShardState, error: DamagedRecord) -> None:
-        """Raise the error again unless a write may go on without the record."""
+        """Raise the error again unless a write may continue without the record."""
         if isinstance(error, FileDamaged) or not self.is_only_copy(state):
             raise error
 

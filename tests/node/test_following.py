@@ -18,7 +18,7 @@ def verdict_of(cluster):
     return judge([node.admin.status() for node in cluster.nodes.values()])
 
 
-def astray(cluster):
+def not_following(cluster):
     reasons = verdict_of(cluster)["reasons"]
     return [(one["nodes"], one["shards"]) for one in reasons if one["kind"] == "not_following"]
 
@@ -38,7 +38,7 @@ async def test_no_node_may_stop_on_account_of_a_replica_that_stores_entries_but_
         victim = next(name for name in cluster.nodes if name != leader)
         cluster.nodes[victim].host.core.replicas[2].committed = deque(maxlen=0)
         await kv.put("k", "v")
-        await until(lambda: astray(cluster) == [([victim], [2])])
+        await until(lambda: not_following(cluster) == [([victim], [2])])
         assert await needed_by(cluster, leader, [2])
 
 
@@ -62,7 +62,7 @@ async def test_a_replica_that_loses_messages_is_named_until_it_follows_again(mon
         with monkeypatch.context() as patch:
             patch.setattr(RawNode, "step", lossy)
             await kv.put("k", "one entry is enough")
-            await until(lambda: astray(cluster) == [([victim], [2])])
+            await until(lambda: not_following(cluster) == [([victim], [2])])
             await until(lambda: needed_by(cluster, leader, [2]))
         await until(lambda: verdict_of(cluster)["state"] == "healthy")
 

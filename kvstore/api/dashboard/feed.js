@@ -95,7 +95,7 @@ function takeBeat(beat) {
 }
 
 /* The numbers of standing.py, in increasing severity. */
-const TROUBLE = { none: 0, learning: 1, astray: 2, missing: 3, quorum: 4, leaderless: 5 };
+const TROUBLE = { none: 0, learning: 1, not_following: 2, missing: 3, quorum: 4, leaderless: 5 };
 const TROUBLE_TEXT = ["", "a replica is being added", "a replica does not follow", "a replica is down", "no quorum", "no leader"];
 
 function derive() {

@@ -61,7 +61,7 @@ function drawCell(pen, shard, { x, y, w }, tall, hottest, ink) {
   if (picked.node) pen.globalAlpha = shard.leader === picked.node ? 1 : shard.voters.includes(picked.node) || shard.learners.includes(picked.node) ? 0.42 : 0.1;
   pen.fillStyle = isLost ? ink.bad : tintOf(cluster.places.get(shard.leader)?.place ?? -1);
   pen.fillRect(left, y, wide, body);
-  if (shard.trouble >= TROUBLE.astray && !isLost) { pen.fillStyle = ink.warn; pen.fillRect(left, y, wide, 3); }
+  if (shard.trouble >= TROUBLE.not_following && !isLost) { pen.fillStyle = ink.warn; pen.fillRect(left, y, wide, 3); }
   if (shard.trouble === TROUBLE.learning) { pen.fillStyle = ink.ink; pen.fillRect(left + wide / 2 - 1, y + 2, 2, 2); }
   pen.globalAlpha = 1;
   pen.fillStyle = ink.line;

@@ -38,7 +38,7 @@ class Pulse(TypedDict, total=False):
     defragmenting: bool
     replacing: list[str]
     disk: DiskSummary
-    astray: list[int]  # since 0.6: all shards whose replica there does not follow
+    not_following: list[int]  # since 0.6: all shards whose replica there does not follow
     slow: bool  # set by the requester: the answer is late, and the other fields are from an earlier one
 
 
