@@ -178,7 +178,9 @@ class SupervisedCluster(ProcessCluster):
 
     async def incomplete(self) -> str | None:
         """Describe a shard whose voters are not exactly the three nodes."""
-        for row in await self.shards():
+        if not (rows := await self.shards()):
+            return f"{self.healthy[0]} lists no shards"
+        for row in rows:
             voters = sorted(one["node"] for one in row["replicas"] if one["role"] == "voter")
             if row["joint"] or voters != list(NAMES) or len(row["replicas"]) != len(NAMES):
                 return f"shard {row['id']} has the replicas {row['replicas']}"
