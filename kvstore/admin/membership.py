@@ -186,10 +186,10 @@ class MembershipAdmin:
             if not self._placement.may_give_up(known.record.node):
                 raise self._refused_join(
                     f"{node_id} at {address}",
-                    f"the name {name} belongs to another node, at {known.record.address}; choose another --name "
-                    f"or, if that node is permanently gone, run `kvctl node remove {name}` or wait until it has "
-                    "been down for --dead-after. Waiting does not help if a shard needs that node's disk; the removal "
-                    "then names the keyspace",
+                    f"the name {name} belongs to another node, at {known.record.address}; mount its data directory, "
+                    f"choose another --name or, if that node is permanently gone, run `kvctl node remove {name}` or "
+                    "wait until it has been down for --dead-after. Waiting does not help if a shard needs that node's "
+                    "disk; the removal then names the keyspace",
                 )
             logger.warning("node %s takes over the name %s from lost node %s", node_id, name, known.record.node)
             await self._remove_node_here(name=name, node_id=known.record.node)

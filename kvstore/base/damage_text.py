@@ -16,7 +16,7 @@ _REPAIRS: Mapping[str, str] = {
     Repair.WAITING: "the replica waits until the others can do without it",
     Repair.CHECKING: "the file was rewritten, and is being checked for shards that lost records",
     Repair.REBUILDING: "its data is being copied from other replicas",
-    Repair.NO_COPY: "there is no other replica, so a damaged key must be written again, or restored",
+    Repair.NO_COPY: "there is no other replica, so the damaged data must be written again, or restored",
     Repair.REBUILT: "the replica was rebuilt",
     Repair.REMOVED: "the replica was removed from the node",
     Repair.REWRITTEN: "the file was rewritten from its intact records",

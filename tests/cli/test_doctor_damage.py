@@ -66,6 +66,12 @@ def test_the_only_copy_is_restored_and_never_removed():
     assert finding.why.endswith(r"a\x1b[2J\nb")
 
 
+@pytest.mark.parametrize(("file", "command"), [("state/data.mdb", "kvctl put"), ("log/data.mdb", "kvctl recover")])
+def test_a_write_heals_a_key_but_not_a_log(file, command):
+    finding = only("damage", seen(nodes=1, n1=disk(damage("no_copy") | {"file": file})))
+    assert finding.next[3].startswith(command)
+
+
 def test_a_shard_that_is_damaged_everywhere_is_not_promised_a_repair():
     found = seen(**{name: disk(damage("waiting")) for name in ("n1", "n2", "n3")})
     steps = [one.next for one in diagnose(found) if one.check == "damage"]

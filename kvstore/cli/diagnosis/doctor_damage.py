@@ -18,6 +18,9 @@ from kvstore.base.verdict import NAMED_MAX, shards_text
 from kvstore.cli.diagnosis.evidence import BAD, REMARK, WARNING, Evidence, Finding
 from kvstore.cli.render import duration_text, visible
 
+_HEAL_KEY = "kvctl put KEY VALUE  # or kvctl delete KEY: either heals a damaged key"
+_CUT_LOG = "kvctl recover --help  # if the shard has stopped: it keeps the writes before the damaged entry"
+
 
 def _disks(evidence: Evidence) -> dict[str, documents.Disk | documents.DiskSummary]:
     return {name: disk for name in sorted(evidence.observed.nodes) if (disk := evidence.disk_of(name))}
@@ -31,7 +34,7 @@ def unrepaired(evidence: Evidence) -> Iterator[Finding]:
             first = found[0]
             if first["repair"] == Repair.NO_COPY:
                 steps = _restore_steps(evidence, found, f"keep the data directory of {name}: it is the only copy", name)
-                steps.insert(3, "kvctl put KEY VALUE  # or kvctl delete KEY: either heals a damaged key")
+                steps.insert(3, _HEAL_KEY if first["file"] == STATE_FILE else _CUT_LOG)
                 steps += _stopped(evidence, name, {one["shard"] for one in found})
             elif hopeless := [one for one in found if one["shard"] in everywhere]:
                 shards = shards_text([one["shard"] for one in hopeless])
