@@ -50,6 +50,8 @@ def test_a_healthy_cluster(old):
         ({"n1": {"peers": peers(n3="silent")}}, "it does not answer the leader"),
         ({"n1": {"peers": peers(n3="silent")}, "n3": None}, "it does not answer the leader"),
         ({"n1": {"peers": peers(n3="silent")}, "n3": {"replica_id": 9}}, "it does not answer the leader"),
+        ({"n1": {"peers": [peers()[0], peers()[1] | {"node_id": "former"}]}}, "its node does not answer"),
+        ({"n1": {"peers": peers()[:1]}, "n3": {"following": False, "leader": None}}, "not a member"),
         ({"n3": {"following": False}}, "it has not applied"),
         ({"n3": {"following": False, "leader": None}}, "it knows no leader"),
         ({"n3": {"damaged": True}}, "it has lost part of its log"),
@@ -74,7 +76,7 @@ def test_a_replica_that_does_not_follow_is_named(changes, cause):
         {"n3": None},  # it has not applied a split yet
         {"n1": {"role": "follower"}, "n2": ELECTING},
         {"n1": {"peers": peers(voter=False)}, "n3": {"role": "learner", "applied": 0}},
-        {"n1": {"peers": peers()[:1]}, "n3": {"following": False, "leader": None}},  # it missed its removal
+        {"n1": {"peers": peers()[:1]}},  # it has not noticed its removal yet
         {"n1": None, "n2": None, "n3": {"following": False, "retired": True}},  # it missed a merge
         {"old": True, "n1": {"applied": 5_000}, "n2": {"applied": 5_000}, "n3": {"role": "learner"}},
     ],

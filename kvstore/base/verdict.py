@@ -50,9 +50,10 @@ def judge(
     routes: Mapping[int, Routed] | None = None,
     *,
     knows_members: bool = True,
+    foreign: Sequence[str] = (),
 ) -> Verdict:
     """Each member is in `statuses` or in `absent`. `routes` adds the shards that no record has, and the
-    voters that a leader older than 0.6 does not list."""
+    voters that a leader older than 0.6 does not list. `foreign` are the caller's endpoints in other clusters."""
     answered = {status["name"] for status in statuses}
     # A replaced member may still be listed beside its successor.
     missing = {one.name: one for one in absent if one.name not in answered}
@@ -61,6 +62,8 @@ def judge(
     reasons = [*_of_absent(missing.values(), statuses), *_of_nodes(statuses), *shards.reasons()]
     if incomplete:
         reasons.append(_reason(Fault.NO_REPLICA, f"keys without a running replica: keyspace {', '.join(incomplete)}"))
+    if foreign:
+        reasons.append(_reason(Fault.FOREIGN, f"endpoints that belong to another cluster: {', '.join(foreign)}"))
     if not knows_members:
         reasons.append(_reason(Fault.UNCHECKED, "not checked: the member list"))
     order: list[str] = list(Fault)
@@ -159,7 +162,7 @@ class _Shards:
         may_lack_some: bool,
     ) -> None:
         self._routes = routes
-        self._answered = {status["name"] for status in statuses}
+        self._answered = {status["name"]: status["node_id"] for status in statuses}
         self._unchecked = {name for name, one in absent.items() if one.is_alive}
         self._down = absent.keys() - self._unchecked
         self._not_following: dict[tuple[str, str], list[int]] = {}  # shards, by node and cause
@@ -194,14 +197,22 @@ class _Shards:
         records = {(node, replica["replica_id"]): replica for node, replica in held}
         voters = votes = 1
         for peer in leader["peers"] if "peers" in leader else self._older_peers(name, leader, held):
-            own = records.get((peer["node"], peer["replica_id"]))
-            is_down = peer["node"] in self._down
+            own = records.pop((peer["node"], peer["replica_id"]), None)
+            is_down = peer["node"] in self._down or self._is_succeeded(peer)
             cause = "its node does not answer" if is_down else (own and _own_cause(own)) or _PACES.get(peer["pace"])
             self._note(shard, peer["node"], cause)
             if peer["voter"]:
                 voters += 1
                 votes += not is_down and peer["pace"] != Pace.SILENT and (own is None or _votes(own))
+        # An ordinary removal retires a replica within an election. Others are from an abandoned history.
+        for (node, _), replica in records.items():
+            if replica is not leader and not replica.get("following", True):
+                self._note(shard, node, "its replica is not a member of the shard")
         return None if 2 * votes > voters else Fault.NO_QUORUM
+
+    def _is_succeeded(self, peer: Peer) -> bool:
+        """Whether another node has taken the name of the replica's node."""
+        return "node_id" in peer and self._answered.get(peer["node"], peer["node_id"]) != peer["node_id"]
 
     def _note(self, shard: int, name: str, cause: str | None) -> None:
         if cause and (shards := self._not_following.setdefault((name, cause), []))[-1:] != [shard]:

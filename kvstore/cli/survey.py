@@ -6,15 +6,18 @@ must work with nodes older than 0.6.
 
 from __future__ import annotations
 
+import asyncio
+from collections.abc import Sequence
 from contextlib import suppress
 from dataclasses import dataclass
+from itertools import compress
 
 from kvstore.base import documents
 from kvstore.base.documents.verdict import Verdict
 from kvstore.base.verdict import Absent, Routed, incomplete_keyspaces, judge
 from kvstore.cli.failure import CommandFailed
 from kvstore.cli.reach import DOWN, Reached, reach_all
-from kvstore.cli.rest import Rest
+from kvstore.cli.rest import NotReached, Rest
 
 
 @dataclass(frozen=True, slots=True)
@@ -39,4 +42,18 @@ async def survey(rest: Rest) -> Survey:
         for row in routes
     }
     knows_members = all(one.node_id is not None for one in members)
-    return Survey(members, routes, judge(statuses, absent, routed, knows_members=knows_members))
+    foreign = [] if absent else await _foreign(rest, members)
+    return Survey(members, routes, judge(statuses, absent, routed, knows_members=knows_members, foreign=foreign))
+
+
+async def _foreign(rest: Rest, members: Sequence[Reached]) -> list[str]:
+    """The endpoints in another cluster. A node that has lost its volume may have formed a healthy one."""
+    clusters = [one.status["cluster_id"] for one in members if one.status]
+
+    async def is_foreign(endpoint: str) -> bool:
+        with suppress(CommandFailed, NotReached):
+            return (await rest.get_from(endpoint, "/v1/status", documents.Status))["cluster_id"] not in clusters
+        return False
+
+    others = sorted(set(rest.endpoints) - {rest.url(one.member["address"]) for one in members})
+    return list(compress(others, await asyncio.gather(*map(is_foreign, others))))

@@ -87,6 +87,7 @@ class Following:
         return [
             {
                 "node": self._environment.name_of(one.node),
+                "node_id": one.node,
                 "replica_id": one.replica_id,
                 "voter": one.role == ReplicaRole.VOTER,
                 "pace": not_following.get(one.replica_id, Pace.FOLLOWING).value,

@@ -10,6 +10,7 @@ from kvstore.base.damage_text import RECENT_MS, repair_text
 from kvstore.cli.diagnosis.check import is_only_damaged
 from kvstore.cli.diagnosis.doctor import diagnose
 from kvstore.cli.diagnosis.evidence import BAD, REMARK, WARNING
+from kvstore.testing.polling import eventually
 from tests.api.sample_cluster import SampleCluster
 from tests.cli.conftest import Kvctl, endpoints_of, on_loop, three_nodes
 from tests.cli.doctor import checks, damage, disk, evidence, meta_on
@@ -158,8 +159,9 @@ def test_status_is_not_healthy_until_the_repair():
         on_loop(cluster, find)
         assert ctl.json("status")["healthy"] is False
         assert "awaiting a repair: n3" in ctl("status").stderr
+        eventually(lambda: "n3 is unhealthy" in ctl("status").stderr)  # its health record is renewed every second
         on_loop(cluster, repair)
-        assert ctl.json("status")["healthy"] is True
+        eventually(lambda: ctl.json("status")["healthy"] is True)
 
 
 @pytest.mark.parametrize(("hashes", "damaged"), [([None, None, "a"], True), ([None, "a", "b"], False), ("abc", False)])

@@ -24,7 +24,7 @@ NAMES = ("n1", "n2", "n3")
 
 
 @asynccontextmanager
-async def nodes(**delays):
+async def nodes(cluster="own", **delays):
     """Three fake nodes that relay to each other. `delays` has a node's seconds for (a probe, a status)."""
     addresses = {}
 
@@ -39,7 +39,7 @@ async def nodes(**delays):
                 "/healthz": {},
                 "/v1/members": [member(name=one, node_id=one, address=at) for one, at in addresses.items()],
                 "/v1/routes": {"version": 1, "shards": [], "nodes": []},
-                "/v1/status": status(replica(1, role=role, leader="n3"), name=name, node_id=name),
+                "/v1/status": status(replica(1, role=role, leader="n3"), name=name, node_id=name, cluster_id=cluster),
             }
             return web.json_response(answers[request.path])
 
@@ -73,6 +73,17 @@ async def test_who_is_waited_for(monkeypatch, delays, given, is_patient, unreach
         verdict = (await asyncio.wait_for(survey(rest), 30)).verdict
     assert (verdict["unreached"], verdict["state"]) == (unreached, "unknown" if unreached else "healthy")
     assert rest.passed_over == [url for url in urls[given] if url == urls[0] and unreached]
+
+
+@pytest.mark.medium
+async def test_an_endpoint_in_another_cluster_is_a_fault(monkeypatch):
+    monkeypatch.setattr("kvstore.cli.rest.HEAD_START_SECONDS", NEVER)
+    async with nodes() as own, nodes(cluster="other") as others:
+        alias = own[1].replace("127.0.0.1", "localhost")
+        async with Report((own[0], alias, others[0]), timeout=NEVER, is_patient=True) as rest:
+            verdict = (await survey(rest)).verdict
+    assert (verdict["state"], [one["kind"] for one in verdict["reasons"]]) == ("degraded", ["foreign"])
+    assert verdict["reasons"][0]["text"].endswith(f"another cluster: {others[0]}")
 
 
 @pytest.mark.slow

@@ -37,7 +37,8 @@ def test_a_leader_that_misses_the_poll(monkeypatch):
         assert "there is no placement driver" not in [one["what"] for one in found]
 
         monkeypatch.setattr("kvstore.cli.rest.Rest.url", lambda *_: f"http://{ctl.endpoints}")  # only the relay is left
-        assert [slow, "slow"] in [line.split()[:2] for line in ctl("status").stdout.splitlines()]
+        for flags, state in (((), "up"), (("--timeout", "2"), "slow")):  # a node that is not frozen gets the full time
+            assert [slow, state] in [line.split()[:2] for line in ctl(*flags, "status").stdout.splitlines()]
 
 
 def test_a_slow_node_keeps_its_rates():

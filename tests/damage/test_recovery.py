@@ -217,7 +217,7 @@ def test_a_removed_node_is_left_out_of_a_plan_and_its_lost_keyspace_is_reported(
 
         for name in others:  # which now know no route to the shard
             cluster.start(name)
-        eventually(lambda: "some keys have no running replica" in ctl("status", exit_code=None).stderr)
+        eventually(lambda: "without a running replica: keyspace single" in ctl("status", exit_code=None).stderr)
         assert '"healthy":false' in ctl("status", "-o", "json", exit_code=1).stdout
         assert "some keys of keyspace single have no replica" in ctl("doctor", exit_code=1).stdout
 

@@ -151,6 +151,7 @@ class Peer(TypedDict):
     """Another replica, as its leader sees it."""
 
     node: str
+    node_id: NotRequired[str]
     replica_id: Count
     voter: bool
     pace: Annotated[str, one_of(Pace)]

@@ -27,6 +27,7 @@ class Fault(StrEnum):
     ISOLATED = "isolated"
     NOT_FOLLOWING = "not_following"
     DUPLICATE = "duplicate"
+    FOREIGN = "foreign"
     MEMORY = "memory"
     UNCHECKED = "unchecked"
 
