@@ -29,7 +29,7 @@ from jepsen.sim.ranges import Broken
 from jepsen.sim.verdicts import alarm, check_named
 from kvstore.base.errors import DamagedRecord, KVError
 from kvstore.base.ids import DEFAULT_KEYSPACE
-from kvstore.base.shards import keyspace_prefix, user_bounds
+from kvstore.base.shards import ShardDescriptor, keyspace_prefix, user_bounds
 from kvstore.replica.condition import Condition
 from kvstore.replica.replica import Replica
 
@@ -212,14 +212,13 @@ class Rollback(Fault):
     def _check_verdict(self) -> None:
         """`Stragglers` covers the voters that lag."""
         cluster = self.cluster
-        led = [descriptor for _, one in cluster.replicas() if (descriptor := one.leads) is not None]
         for shard, replicas in contents(cluster).items():
             leader = cluster.leader(shard)
             held = {name: one for name, one in cluster.replicas() if one.group == shard}
             voters = held[leader].raw.conf_state.voters if leader else ()
             for name, (index, digest) in replicas.items():
                 if leader is None and (state := held[name].state) is not None:
-                    if not any(one.covers(state.descriptor.start) for one in led):  # else it was merged away
+                    if not _is_merged_away(cluster, state.descriptor):
                         check_named(cluster, (name, shard), "has no leader")
                 elif leader is not None and index >= replicas[leader][0] and digest != replicas[leader][1]:
                     is_voter = held[name].replica_id in voters
@@ -243,6 +242,15 @@ class Rollback(Fault):
             is_set_aside = self.cluster.machines[holder.name].set_aside > holder.set_aside
             if (lost := held - kept) and holder in compared and not is_set_aside:
                 raise Broken("rollback", f"{holder.name} has dropped {min(lost)!r} without setting its files aside")
+
+
+def _is_merged_away(cluster: SimCluster, shard: ShardDescriptor) -> bool:
+    """Whether its keys belong to another shard, which has a leader or a later range. That one is judged instead."""
+    others = ((one.state.descriptor, one.is_leader) for _, one in cluster.replicas() if one.state is not None)
+    return any(
+        other.id != shard.id and other.covers(shard.start) and (is_led or other.version > shard.version)
+        for other, is_led in others
+    )
 
 
 def _unequal(cluster: SimCluster) -> str | None:
