@@ -7,8 +7,9 @@ Invariant: a replica that has applied a marker still has it at the end, or the c
     files aside, or it was removed before any leader compared its log.
 Invariant: every marker that was acknowledged before the first snapshot is in every history.
 Invariant: the cluster must serve again and converge, unless its members or replica sets have changed or shards have
-    merged since the first snapshot, or a disk is damaged: a shard may then have no majority left. Convergence is also
-    excused if several nodes have diverged, since each may need the others. The verdict must then name what is wrong.
+    merged since the first snapshot, a disk is damaged, or a leader that kept running has found the loss: a shard may
+    then have no majority left. Convergence is also excused if several nodes have diverged, since each may need the
+    others. The verdict must then name what is wrong.
 """
 
 from __future__ import annotations
@@ -17,6 +18,7 @@ import asyncio
 import contextlib
 import itertools
 import random
+from collections import Counter
 from typing import NamedTuple
 
 from jepsen.sim.cluster import POLL_SECONDS, SimCluster, SimulationError
@@ -126,6 +128,7 @@ class Rollback(Fault):
             invariants.check()
             if why is not None:
                 self._check_verdict()
+                must_recover &= not _is_barred(cluster)
             if must_recover and why is not None and not self._wait_for_each_other():
                 raise SimulationError(f"the cluster did not converge after the rollback: {why}; {alarm(cluster)}")
             if must_recover or why is None:
@@ -242,6 +245,13 @@ class Rollback(Fault):
             is_set_aside = self.cluster.machines[holder.name].set_aside > holder.set_aside
             if (lost := held - kept) and holder in compared and not is_set_aside:
                 raise Broken("rollback", f"{holder.name} has dropped {min(lost)!r} without setting its files aside")
+
+
+def _is_barred(cluster: SimCluster) -> bool:
+    """Whether a shard has no majority of voters that may vote. A leader that kept running suspends restored ones."""
+    replicas = [one for _, one in cluster.replicas()]
+    barred = Counter(one.group for one in replicas if one.raw.barred)
+    return any(0 < len(one.raw.conf_state.voters) <= 2 * barred[one.group] for one in replicas)
 
 
 def _is_merged_away(cluster: SimCluster, shard: ShardDescriptor) -> bool:
