@@ -19,6 +19,7 @@ from pathlib import Path
 import msgspec
 
 from kvstore.meta.policy import Policy
+from kvstore.storage.held_path import require_in_place
 from kvstore.storage.small_files import read_file, replace_file
 
 logger = logging.getLogger(__name__)
@@ -99,6 +100,7 @@ class PolicyCache:
             logger.warning("cannot cache the policy in %s: %s", self._path, error.strerror)
             for path in _both(self._path):
                 with contextlib.suppress(OSError):
+                    require_in_place(path.parent)
                     path.unlink()  # no policy is safer than an outdated one
 
 

@@ -15,6 +15,7 @@ from kvstore.base.damage import NO_SHARD, DiskHealth, Finding, Repair, ScrubProg
 from kvstore.base.errors import DamagedRecord
 from kvstore.storage import records
 from kvstore.storage.file_check import Rewrite
+from kvstore.storage.held_path import require_in_place
 from kvstore.storage.small_files import read_file
 from kvstore.system.private_files import create_private
 
@@ -60,6 +61,7 @@ def _save(path: Path, health: DiskHealth) -> None:
     """Not synced, because it runs on the event loop."""
     new = path.with_suffix(".new")
     try:
+        require_in_place(path.parent)
         with create_private(new) as file:
             file.write(records.encode_struct(_KEY, _Stored(health.findings, health.scrub)))
         new.replace(path)

@@ -46,7 +46,7 @@ class SetAside:
         try:
             self.store.finish_set_aside()
         except (OSError, DamagedRecord) as error:
-            raise StartRefused(f"can't finish setting the files in {self.config.data} aside: {error}") from error
+            raise StartRefused(f"can't use the directory {self.config.data}: {error}") from error
         if not (evidence := self._stored_divergence()):
             return False
         try:

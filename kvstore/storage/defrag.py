@@ -26,7 +26,7 @@ from kvstore.base.limits import JOURNAL_BYTES_MAX, MIB
 from kvstore.storage.disk_watch import disk_space
 from kvstore.storage.errors import UNREADABLE, FileDamaged
 from kvstore.storage.file_check import damaged_records
-from kvstore.storage.held_path import HeldPath
+from kvstore.storage.held_path import HeldPath, require_in_place
 from kvstore.storage.inventory.blocks import Layout
 from kvstore.storage.lmdb_env import COPY_FILE, LOCK_FILE, live_bytes, open_environment, sizes
 from kvstore.storage.lmdb_file import DATA_FILE
@@ -87,6 +87,7 @@ class DefragJob:
             (self._folder / COPY_FILE).unlink(missing_ok=True)
 
     def _copy(self, env: lmdb.Environment, mode: int) -> None:
+        require_in_place(self._folder.parent)
         require_space(self._folder, live_bytes(env))
         path = self._folder / COPY_FILE
         self._copied_id = env.info()["last_txnid"]

@@ -51,6 +51,7 @@ from kvstore.storage.format_file import (
     read_format,
     write_format,
 )
+from kvstore.storage.held_path import OPEN_DIRECTORIES, HeldPath, is_displaced
 from kvstore.storage.keys import NODE, STAMP, LogKind, log_key
 from kvstore.storage.lmdb_env import LOCK_FILE, load_failure, open_environment
 from kvstore.storage.lmdb_file import DATA_FILE
@@ -124,6 +125,7 @@ class DataDirectory:
                 before_lmdb(directory.marker)
                 for part in (LOG, STATE):
                     _check_stamp(path / part, directory.stamp, part, map_bytes)
+                OPEN_DIRECTORIES[path] = HeldPath(path)
                 undo.pop_all()
                 return directory
         except (OSError, lmdb.Error) as error:
@@ -186,7 +188,7 @@ class DataDirectory:
     def is_at_rest(self, part: str) -> None:
         """Record that the store closed cleanly, with nothing left to replay."""
         self._in_use.discard(part)
-        if not self._in_use:
+        if not self._in_use and not is_displaced(self.path):
             self._set_format(FORMAT_VERSION_AT_REST)
 
     def upgrade(self, cluster: ClusterVersion) -> None:
@@ -218,6 +220,7 @@ class DataDirectory:
         if self._lock >= 0:
             self.marker.clear()
             self.marker.close()
+            OPEN_DIRECTORIES.pop(self.path, None)
             os.close(self._lock)
             self._lock = -1
 

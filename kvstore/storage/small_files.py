@@ -10,6 +10,7 @@ import os
 from pathlib import Path
 
 from kvstore.storage.errors import UNREADABLE
+from kvstore.storage.held_path import require_in_place
 from kvstore.storage.syscalls import sync_path
 from kvstore.system.bounded_reads import GARBAGE, read_bounded
 from kvstore.system.presence import is_absent
@@ -32,6 +33,7 @@ def read_file(path: Path) -> bytes | None:
 
 def replace_file(path: Path, data: bytes, *, mode: int | None = None, group: int = -1) -> None:
     """Blocks for two fsyncs. Raises OSError. With `mode`, the file belongs to the caller and to `group`."""
+    require_in_place(path.parent)
     new = path.with_name(path.name + NEW_SUFFIX)
     with create_private(new) as file:
         file.write(data)

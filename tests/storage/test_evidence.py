@@ -68,7 +68,7 @@ def test_absence_is_what_the_system_reports(tmp_path):
     "name",
     ["FORMAT", "FORMAT.copy", "log", "log/data.mdb", "log/journal-0", "log/STALE", "state", "state/data.mdb.damaged"],
 )
-async def test_an_error_in_looking_refuses_the_start_and_loses_nothing(data, name, code):
+async def test_an_access_error_refuses_the_start_and_loses_nothing(data, name, code):
     with blind_to(data / name, code), pytest.raises((StartRefused, OSError), match=os.strerror(code)) as caught:
         stored_identity(data)
     assert not isinstance(caught.value, DirectoryLost)
