@@ -255,10 +255,13 @@ def _is_barred(cluster: SimCluster) -> bool:
 
 
 def _is_merged_away(cluster: SimCluster, shard: ShardDescriptor) -> bool:
-    """Whether its keys belong to another shard, which has a leader or a later range. That one is judged instead."""
+    """Whether some of its keys belong to another shard, which has a leader or a later range."""
     others = ((one.state.descriptor, one.is_leader) for _, one in cluster.replicas() if one.state is not None)
     return any(
-        other.id != shard.id and other.covers(shard.start) and (is_led or other.version > shard.version)
+        other.id != shard.id
+        and other.start < shard.end
+        and shard.start < other.end
+        and (is_led or other.version > shard.version)
         for other, is_led in others
     )
 
