@@ -260,7 +260,10 @@ class ReplacementAdmin:
         return calls.Unconfirmed([])
 
     async def _has_majority(self, shard: int, without: str) -> bool:
-        """A linearizable read shows that a majority answers. Those that count must also hold the data."""
+        """A linearizable read shows that a majority answers. Those that count must also hold the data.
+
+        A new leader has not seen any peer fail yet, so a peer counts only once it has acknowledged part of the log.
+        """
         try:
             replica = self._node.led(shard)
             assert replica.state is not None
@@ -271,11 +274,12 @@ class ReplacementAdmin:
         report = report_shard(replica)
         if report is None:
             return False
-        voters = [place.node for place in report.descriptor.replicas if place.role == ReplicaRole.VOTER]
+        voters = [place for place in report.descriptor.replicas if place.role == ReplicaRole.VOTER]
         working = [
-            node
-            for node in voters
-            if node not in (without, *report.silent, *report.behind)
-            and (node == report.leader or self._host.core.liveness.is_alive(node))
+            place
+            for place in voters
+            if place.node not in (without, *report.silent, *report.behind)
+            and self._is_connected(place.node)
+            and replica.raw.has_stored(place.replica_id, 1)
         ]
         return len(working) > len(voters) // 2
