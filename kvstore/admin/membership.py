@@ -103,14 +103,14 @@ class MembershipAdmin:
         return [row | {"ailments": ailments.get(row["node_id"])} for row in rows]
 
     async def _current_rows(self, seconds: float | None = None) -> list[documents.Member]:
-        """A node without the records fetches them, and falls back to its last copy."""
+        """A node without the records fetches them, and falls back to its last copy, however old."""
         records = self._node.local_records()
         if records is None:
             try:
                 records = await asyncio.wait_for(self._fetch_records(), seconds)
             except TimeoutError:
                 records = self._fetched
-        return self._member_rows(records)
+        return self._member_rows(records or self._node.local_records(stale=True))
 
     def member_counts(self) -> dict[str, float]:
         """Count members by state for metrics, using only local information."""

@@ -282,9 +282,9 @@ class NodeAdmin:
 
     # -- local state -------------------------------------------------------------------------------------------------
 
-    def local_records(self) -> Records | None:
+    def local_records(self, *, stale: bool = False) -> Records | None:
         """The records in the local meta replica, or None if there is no usable one."""
-        return self._coordinator.records() if self._coordinator is not None else None
+        return self._coordinator.records(stale=stale) if self._coordinator is not None else None
 
     async def _records_here(self) -> calls.MemberRecords:
         records = self.local_records()

@@ -90,11 +90,11 @@ class Coordinator:
 
     # -- membership --------------------------------------------------------------------------------------------------
 
-    def records(self) -> Records | None:
-        """Return the local copy of the records. None if there is no local meta replica, or if it knows no leader and
-        so may be stale or removed."""
+    def records(self, *, stale: bool = False) -> Records | None:
+        """Return the local copy of the records. None if there is no local meta replica. Without `stale`, also if it
+        knows no leader and so may be out of date or removed."""
         meta = self._host.core.replicas.get(META_SHARD)
-        return None if meta is None or not meta.raw.leader_id else self._read(meta)
+        return None if meta is None or not (stale or meta.raw.leader_id) else self._read(meta)
 
     def _read(self, meta: Replica) -> Records | None:
         """Return None if the replica has no state or is corrupt."""
