@@ -3,21 +3,32 @@
 An empty directory looks the same at a first start and after a lost volume. This file tells them apart. Only its
 presence counts, so no power cut can corrupt it, and the nodes of a host or of a cluster may share one.
 
+Beside it, FILE.NAME has that node's id and its number of starts. A directory with fewer starts is an older copy, such
+as the one that a move to another disk leaves beneath the mount point.
+
 Invariant: the file is durable before the node serves, unless it cannot be written, which each start then logs.
 Invariant: unless the file is certainly absent, a node takes no part in making a new cluster. It may still join one.
+Invariant: a start is durable in the directory before FILE.NAME counts it, and a refused start counts in neither.
 """
 
 from __future__ import annotations
 
+import contextlib
 import logging
+import re
 from pathlib import Path
 
 from kvstore.base.config import NodeConfig
+from kvstore.base.errors import StartedTooEarly
+from kvstore.storage.protocol import NodeIdentity
+from kvstore.storage.small_files import read_file, replace_file
 from kvstore.storage.syscalls import sync_path
 from kvstore.system.presence import is_absent
 from kvstore.system.private_files import create_private, make_private_directory
 
 logger = logging.getLogger(__name__)
+
+_RECORD = re.compile(rb"(\w+) (\d{1,18})\n")
 
 
 def founding_obstacle(config: NodeConfig) -> str:
@@ -34,13 +45,36 @@ def founding_obstacle(config: NodeConfig) -> str:
     )
 
 
-def remember_first_start(file: Path | None) -> None:
+def refuse_older_copy(config: NodeConfig, identity: NodeIdentity) -> None:
+    """Raise StartedTooEarly if the node has started on other files since it used these. A record that is missing,
+    unreadable or another node's is no evidence."""
+    if config.first_start_file is None:
+        return
+    record, text = _record(config.first_start_file, identity), b""
+    with contextlib.suppress(OSError):
+        text = read_file(record) or b""
+    found = _RECORD.fullmatch(text)
+    if found and found[1] == identity.node.encode() and int(found[2]) > identity.boots:
+        raise StartedTooEarly(
+            f"{config.data} is an older copy: {config.name} has since started on other files. Mount its volume, or "
+            f"correct --data. To continue from this copy, and lose the writes that no other node has, run `rm {record}`"
+        )
+
+
+def _record(file: Path, identity: NodeIdentity) -> Path:
+    return file.with_name(f"{file.name}.{identity.name}")
+
+
+def remember_start(file: Path | None, identity: NodeIdentity) -> None:
     """Call at every start as a member. A failure stops nothing: the node has its data, and may have no other disk."""
+    if file is None:
+        return
     try:
-        if file is not None and is_absent(file):
+        if is_absent(file):
             make_private_directory(file.parent)
             create_private(file).close()
             for path in (file, file.parent, file.parent.parent):
                 sync_path(path)
+        replace_file(_record(file, identity), f"{identity.node} {identity.boots}\n".encode())
     except OSError as error:
-        logger.warning("can't write --first-start-file, so a lost volume would look like a first start: %s", error)
+        logger.warning("can't write --first-start-file, so a missing volume may go unnoticed: %s", error)

@@ -20,7 +20,7 @@ from kvstore.base.errors import DamagedRecord, StartRefused
 from kvstore.base.ids import random_id
 from kvstore.host.driver import HostDriver
 from kvstore.meta.bootstrap import Founding, founding_shards
-from kvstore.meta.first_start import founding_obstacle, remember_first_start
+from kvstore.meta.first_start import founding_obstacle, refuse_older_copy, remember_start
 from kvstore.meta.replacement import Membership, request_replacement
 from kvstore.node.components import MemberStore, NodeStores
 from kvstore.storage.directory import FORMAT, FORMAT_VERSION, MEMBER
@@ -62,6 +62,8 @@ class StoredIdentity:
             identity = NodeIdentity(format_version=FORMAT_VERSION, node=node, name=name)
         if identity.name != config.name:
             raise StartRefused(f"{config.data} belongs to node {identity.name}, not {config.name}: check --data")
+        if identity.cluster:
+            refuse_older_copy(config, identity)
         self._store(msgspec.structs.replace(identity, boots=identity.boots + 1))
 
     async def bootstrap_or_join(self, host: HostDriver, peers: PeerClient, rng: random.Random) -> None:
@@ -130,7 +132,7 @@ class StoredIdentity:
         else:
             if self._damage:
                 health.add(MEMBER, NO_SHARD, self._damage, Repair.REWRITTEN)
-        remember_first_start(self._config.first_start_file)
+        remember_start(self._config.first_start_file, self.current)
         return own
 
     def founding_state(self) -> dict[str, object]:

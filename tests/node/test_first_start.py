@@ -7,7 +7,7 @@ import shutil
 import pytest
 
 from kvstore.base.config import NodeConfig
-from kvstore.base.errors import StartRefused
+from kvstore.base.errors import StartedTooEarly, StartRefused
 from kvstore.meta.first_start import founding_obstacle
 from kvstore.testing import LocalCluster
 from kvstore.testing.polling import until
@@ -42,6 +42,40 @@ async def test_a_single_node_that_lost_its_volume_waits_for_it_or_for_the_operat
         shutil.rmtree(data)
         file.unlink()
         assert (await cluster.start("n1")).has_founded and file.exists()
+
+
+@pytest.mark.medium
+@pytest.mark.parametrize("record", [None, b"", b"\xff" * 40, b"other 99\n"])
+async def test_the_copy_that_a_move_has_left_behind_waits_for_the_volume_or_the_operator(tmp_path, record):
+    async with LocalCluster(nodes=1, first_start_file=tmp_path / "started") as cluster:
+        data, old, volume = (cluster.folder / name for name in ("n1", "old", "volume"))
+
+        async def start_and_put(value):
+            await cluster.start("n1")
+            async with cluster.client(timeout=30) as kv:
+                found = await kv.get("key")
+                await kv.put("key", value)
+            await cluster.stop("n1")
+            return found
+
+        await cluster.stop("n1")
+        shutil.copytree(data, old)
+        await start_and_put(b"on the volume")
+        data.rename(volume)
+        old.rename(data)
+        for _ in range(3):  # refused starts do not add up
+            with pytest.raises(StartedTooEarly, match=f"older copy.*`rm {tmp_path}/started.n1`"):
+                await cluster.start("n1")
+        data.rename(old)
+        volume.rename(data)
+        assert await start_and_put(b"later") == b"on the volume"
+
+        shutil.rmtree(data)
+        old.rename(data)
+        (tmp_path / "started.n1").unlink()
+        if record is not None:  # not evidence either
+            (tmp_path / "started.n1").write_bytes(record)
+        assert await start_and_put(b"on the copy") is None
 
 
 @pytest.mark.medium
