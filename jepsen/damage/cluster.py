@@ -172,15 +172,21 @@ class SupervisedCluster(ProcessCluster):
         return await self.request(self.healthy[0], method, path, json=body)
 
     async def shards(self) -> list[dict[str, Any]]:
-        """All shards, as a healthy node knows them."""
-        status, rows = await self.administer("GET", "/v1/shards")
-        return list(rows) if status == 200 else []
+        """All shards, as a healthy node knows them. Raises RoundFailed: a check of no shards would always pass."""
+        rows: list[dict[str, Any]] = []
+
+        async def missing() -> str | None:
+            status, answer = await self.administer("GET", "/v1/shards")
+            if status == 200:
+                rows.extend(answer)
+            return None if rows else f"{self.healthy[0]} lists no shards: {status} {answer}"
+
+        await self.wait(missing, Outcome.NO_ANSWER)
+        return rows
 
     async def incomplete(self) -> str | None:
         """Describe a shard whose voters are not exactly the three nodes."""
-        if not (rows := await self.shards()):
-            return f"{self.healthy[0]} lists no shards"
-        for row in rows:
+        for row in await self.shards():
             voters = sorted(one["node"] for one in row["replicas"] if one["role"] == "voter")
             if row["joint"] or voters != list(NAMES) or len(row["replicas"]) != len(NAMES):
                 return f"shard {row['id']} has the replicas {row['replicas']}"

@@ -304,9 +304,7 @@ class CopyRound:
 
     async def _unequal(self) -> str | None:
         """The consistency check has every replica hash its records at the same index."""
-        if not (rows := await self._cluster.shards()):
-            return "no shards are listed"
-        for row in rows:
+        for row in await self._cluster.shards():
             status, report = await self._cluster.administer("POST", f"/v1/shards/{row['id']}/check")
             if status == 200 and report["status"] == "inconsistent":
                 raise RoundFailed(Outcome.WRONG_ANSWER, f"the verdict was healthy, but the replicas differ: {report}")

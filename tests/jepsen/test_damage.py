@@ -8,6 +8,7 @@ import sys
 from collections import Counter
 from contextlib import suppress
 from pathlib import Path
+from unittest.mock import AsyncMock
 
 import lmdb
 import msgspec
@@ -16,6 +17,7 @@ import pytest
 from jepsen.damage.answers import compare
 from jepsen.damage.blocks import Kind
 from jepsen.damage.campaign import tables
+from jepsen.damage.cluster import Program, SupervisedCluster
 from jepsen.damage.inject import SECTOR_BYTES, Damage, Damager, File, Harm, remaining_faults
 from jepsen.damage.journal_blocks import map_blocks, stored_position
 from jepsen.damage.lmdb_pages import map_pages
@@ -175,6 +177,13 @@ def test_only_a_scrub_that_began_after_the_damage_counts(running, statuses):
         assert not watch.scrubbed
         watch.see({"boot_id": boot, "disk": {"scrub": {"passes": passes}}})
     assert watch.scrubbed
+
+
+async def test_a_round_fails_if_the_shards_cannot_be_listed(tmp_path):
+    cluster = SupervisedCluster(tmp_path, Program(tmp_path, 0), victim="n1", patience_seconds=0)
+    cluster.administer = AsyncMock(return_value=(503, "no leader"))
+    with pytest.raises(RoundFailed, match="lists no shards: 503 no leader"):
+        await cluster.shards()
 
 
 @pytest.mark.slow
