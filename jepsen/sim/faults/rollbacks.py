@@ -31,6 +31,7 @@ from jepsen.sim.ranges import Broken
 from jepsen.sim.verdicts import alarm, check_named
 from kvstore.base.errors import DamagedRecord, KVError
 from kvstore.base.ids import DEFAULT_KEYSPACE
+from kvstore.base.key_ranges import overlap
 from kvstore.base.shards import ShardDescriptor, keyspace_prefix, user_bounds
 from kvstore.replica.condition import Condition
 from kvstore.replica.replica import Replica
@@ -259,8 +260,7 @@ def _is_merged_away(cluster: SimCluster, shard: ShardDescriptor) -> bool:
     others = ((one.state.descriptor, one.is_leader) for _, one in cluster.replicas() if one.state is not None)
     return any(
         other.id != shard.id
-        and other.start < shard.end
-        and shard.start < other.end
+        and overlap(shard.start, shard.end, other.start, other.end)
         and (is_led or other.version > shard.version)
         for other, is_led in others
     )
