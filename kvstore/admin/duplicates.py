@@ -31,6 +31,7 @@ class Duplicates:
         self._started_ms = started_ms
         self._seen: dict[tuple[str, str], tuple[str, str, int]] = {}  # (node, second address) -> name, address, when
         self.handlers = [calls.whereabouts.handled_by(self._locate), calls.note_duplicate.handled_by(self._note_here)]
+        environment.metrics.add_gauge("kvstore_duplicate_processes", lambda: {"": len(self.describe())})
 
     def note(self, node: str, second: str, address: str = "") -> None:
         """A process at `second` has the identity of the member at `address`, by default its last known one."""

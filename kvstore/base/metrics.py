@@ -202,6 +202,7 @@ _GAUGES: Mapping[str, tuple[str, str]] = {
         "Damaged replicas and files that are unrepaired, or were repaired in the last 3 days. Survives restarts.",
     ),
     "kvstore_diverged_directories": ("", "Directories with a diverged history that the node has set aside and keeps."),
+    "kvstore_duplicate_processes": ("", "Second processes with a member's identity, seen in the last 15 minutes."),
     "kvstore_scrub_age_seconds": ("", "Time since the last full scrub pass ended, or else since the node started."),
     "kvstore_scrub_age_limit_seconds": ("", "The age above which the scrub is overdue; 0 if it is turned off."),
     "kvstore_scrub_bytes": ("", "Bytes that the scrub has read."),

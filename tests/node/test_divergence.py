@@ -67,6 +67,7 @@ async def test_the_node_sets_its_files_aside_permanently_and_is_replaced(monkeyp
         (kept,) = (cluster.folder / "n3").glob("lost-*")
         disk = node.admin.status()["disk"]
         assert (disk["diverged"], disk["findings"]) == ([kept.name], [])
+        assert node.metrics.registry.get_sample_value("kvstore_diverged_directories") == 1
         directory = cluster.folder / "n3"
         kept = kept.rename(cluster.folder / "rescue")
         assert node.admin.status()["disk"]["diverged"] == []

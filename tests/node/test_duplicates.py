@@ -110,6 +110,7 @@ async def test_a_copy_is_refused_also_while_its_original_restarts(cluster, monke
         await copy.is_refused(f"n2 is already running at {address}")
     for node in cluster.nodes.values():
         assert reported(node) == [("n2", address, copy.address)]
+        assert node.metrics.registry.get_sample_value("kvstore_duplicate_processes") == 1
         assert node.admin.status()["replacing"] == []
     for end in (cluster.stop, cluster.kill):
         await end("n2")
@@ -118,6 +119,7 @@ async def test_a_copy_is_refused_also_while_its_original_restarts(cluster, monke
         assert node_id(await restart(cluster)) == former
     await cluster.wait_ready()
     monkeypatch.setattr(reports, "REPORT_MS", 0)
+    assert cluster.nodes["n1"].metrics.registry.get_sample_value("kvstore_duplicate_processes") == 0
     assert reported(cluster.nodes["n1"]) == []
 
 
