@@ -140,7 +140,7 @@ async def test_every_query_of_the_dashboards_has_an_answer(cluster: LocalCluster
         if re.search("kvstore_(worker|etcd|host|output)_", asked):  # none runs here; test_files.py checks these names
             await prometheus.query(asked)
         else:
-            await prometheus.wait_samples(re.sub(r"^(kvstore_disk_findings.*) > 0$", r"\1", asked))  # all 0 here
+            await prometheus.wait_samples(asked.removesuffix(" > 0"))  # counts of faults are all 0 here
 
 
 async def test_promtool_finds_nothing_in_a_real_scrape(cluster: LocalCluster) -> None:
