@@ -160,7 +160,7 @@ async function cluster() {
     await ok(kv.GET(path, named(node)));
     await ok(kv.DELETE(path, named(node)));
   }
-  for (const path of ["/v1/ancestors", "/v1/members", "/v1/shards", "/v1/operators", "/v1/settings", "/v1/time", "/v1/status", "/v1/limits", "/healthz", "/readyz", "/openapi.json"] as const) {
+  for (const path of ["/v1/ancestors", "/v1/members", "/v1/shards", "/v1/operators", "/v1/settings", "/v1/time", "/v1/status", "/v1/verdict", "/v1/limits", "/healthz", "/readyz", "/openapi.json"] as const) {
     await ok(kv.GET(path));
   }
   for (const path of ["/metrics", "/"] as const) await ok(kv.GET(path, { parseAs: "text" }));
