@@ -6,7 +6,6 @@ import random
 
 import pytest
 from aiohttp import web
-from aiohttp.test_utils import RawTestServer
 
 from kvstore.admin import calls
 from kvstore.base import documents
@@ -19,6 +18,7 @@ from tests.api.fake_admin import OPERATOR
 from tests.cli.conftest import Kvctl
 from tests.cli.doctor import damage, disk, evidence
 from tests.cli.sample_documents import replica, status
+from tests.transport.listening import listen
 
 LATER = OPERATOR | {"state": "postponed", "priority": 3}
 
@@ -89,6 +89,10 @@ async def test_a_server_that_is_no_node_is_reported_as_such(command, kind, body)
     async def answer(request):
         return web.Response(body=body, content_type=kind)
 
-    async with RawTestServer(answer) as server:
-        done = await asyncio.to_thread(Kvctl(f"{server.host}:{server.port}"), command, exit_code=1)
+    runner = web.ServerRunner(web.Server(answer))
+    await runner.setup()
+    try:
+        done = await asyncio.to_thread(Kvctl(await listen(runner)), command, exit_code=1)
+    finally:
+        await runner.cleanup()
     assert "BAD_RESPONSE" in done.stdout + done.stderr

@@ -18,6 +18,7 @@ from kvstore.testing.polling import until
 from tests.cli.conftest import Kvctl
 from tests.cli.sample_documents import member, replica, status
 from tests.node.members import QUICK, replicated
+from tests.transport.listening import listen
 
 NEVER = 3_600.0
 NAMES = ("n1", "n2", "n3")
@@ -50,8 +51,7 @@ async def nodes(cluster="own", **delays):
             runner = web.ServerRunner(web.Server(handler(name), handler_cancellation=True), shutdown_timeout=0.01)
             await runner.setup()
             stack.push_async_callback(runner.cleanup)
-            await web.TCPSite(runner, "127.0.0.1", 0).start()
-            addresses[name] = f"127.0.0.1:{runner.addresses[0][1]}"
+            addresses[name] = await listen(runner)
         yield tuple(f"http://{address}" for address in addresses.values())
 
 

@@ -13,6 +13,7 @@ from aiohttp.typedefs import Middleware
 
 from kvstore.client.connection import ConnectionLost
 from tests.client.fake_cluster import Cluster, Node, Peer
+from tests.transport.listening import listen
 
 LATENCY_SECONDS = 0.001
 
@@ -103,9 +104,7 @@ async def serve(
             runner = web.AppRunner(_application(node, middlewares), shutdown_timeout=0.1)
             runners.append(runner)
             await runner.setup()
-            site = web.TCPSite(runner, "127.0.0.1", 0, ssl_context=tls)
-            await site.start()
-            node.address = f"127.0.0.1:{runner.addresses[0][1]}"
+            node.address = await listen(runner, tls)
         yield [node.address for node in cluster.nodes.values()]
     finally:
         for runner in runners:

@@ -20,6 +20,7 @@ from kvstore.wire.stream import Mutate, Read
 from tests.client.fake_cluster import Act, Cluster, Node
 from tests.client.fake_transport import serve
 from tests.client.hosting import served_in_a_thread
+from tests.transport.listening import listen
 
 
 async def test_a_cluster_on_real_sockets() -> None:
@@ -48,8 +49,7 @@ async def test_a_server_that_is_not_a_node_is_reported() -> None:
     runner = web.AppRunner(web.Application())
     await runner.setup()
     try:
-        await web.TCPSite(runner, "127.0.0.1", 0).start()
-        async with Client(f"127.0.0.1:{runner.addresses[0][1]}", timeout=0.3) as kv:
+        async with Client(await listen(runner), timeout=0.3) as kv:
             with pytest.raises(Unavailable, match="HTTP 404"):
                 await kv.get("a")
     finally:

@@ -6,6 +6,8 @@ Invariant: every accepted connection is served or closed.
 from __future__ import annotations
 
 import asyncio
+import socket
+import ssl
 
 from aiohttp import web
 
@@ -29,3 +31,10 @@ class ListeningSite(web.SockSite):
         await super().stop()
         for _ in range(TURNS_OF_A_CONNECTION):
             await asyncio.sleep(0)
+
+
+async def listen(runner: web.BaseRunner, tls: ssl.SSLContext | None = None) -> str:
+    """Serve on a free port until the runner's cleanup, and return the address."""
+    listener = socket.create_server(("127.0.0.1", 0))
+    await ListeningSite(runner, listener, ssl_context=tls).start()
+    return f"127.0.0.1:{listener.getsockname()[1]}"
