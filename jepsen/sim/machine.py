@@ -18,6 +18,8 @@ DISK_BYTES = 100 << 30
 FULL_BYTES = 600 << 20
 """Free space on a disk that counts as full."""
 
+LIVES_PER_BOOT = 5  # so that most starts know how long the node was down, and some do not
+
 
 class Machine:
     """The host of one node."""
@@ -66,6 +68,10 @@ class Machine:
         image.fill(self.disk)
         self.membership = image.membership
         self.rollbacks += 1
+
+    @property
+    def boot_id(self) -> str:
+        return f"{self.name}.{self.lives // LIVES_PER_BOOT}"
 
     @property
     def node_id(self) -> str:

@@ -83,6 +83,8 @@ class Ground(Protocol):
 
     @property
     def clock(self) -> SimClock: ...
+    @property
+    def boot_id(self) -> str: ...
     def space(self) -> tuple[int, int]: ...
 
 
@@ -154,6 +156,9 @@ class SimNode(Node):
             was_checked=checks,
             rewrites=rewrites,
         )
+
+    def boot_clock_id(self) -> str:
+        return self._machine.boot_id
 
     def make_member_store(self) -> SimMemberStore:
         return SimMemberStore(self._machine)

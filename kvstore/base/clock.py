@@ -6,6 +6,7 @@ Timers use the event loop's `call_later`, which a simulated loop also virtualize
 from __future__ import annotations
 
 import time
+from pathlib import Path
 from typing import Protocol
 
 # Leases need a clock that keeps running during suspend: CLOCK_BOOTTIME on Linux, CLOCK_MONOTONIC on macOS (where
@@ -34,3 +35,13 @@ class SystemClock:
 
     def boot_ms(self) -> int:
         return (time.monotonic_ns() if _BOOT_CLOCK is None else time.clock_gettime_ns(_BOOT_CLOCK)) // 1_000_000
+
+
+def boot_clock_id(proc: Path = Path("/proc")) -> str:
+    """Processes with the same id read the same `SystemClock.boot_ms`. Empty if the system does not tell."""
+    offsets = proc / "self/timens_offsets"  # a container may shift the clock; absent if the kernel cannot
+    try:
+        boot = (proc / "sys/kernel/random/boot_id").read_text().split()
+        return " ".join(boot + offsets.read_text().split() if boot and offsets.exists() else boot)
+    except OSError:
+        return ""

@@ -27,7 +27,7 @@ from aiohttp import web
 from kvstore.admin.node_admin import NodeAdmin
 from kvstore.admin.peer_api import PeerClient
 from kvstore.admin.tenant_reports import ShardRecount
-from kvstore.base.clock import Clock, SystemClock
+from kvstore.base.clock import Clock, SystemClock, boot_clock_id
 from kvstore.base.config import NodeConfig, split_address
 from kvstore.base.damage import NO_SHARD, Repair
 from kvstore.base.errors import StartRefused, StorageFault
@@ -253,6 +253,10 @@ class Node:
             self.has_founded = bool(stored.current.founders)
         identity, membership = stored.current, stored.record_membership(environment.disk_health)
         environment.cluster_version.learn(identity.cluster_version)
+        if clock_id := self.boot_clock_id():
+            stores.log.keep_horizon(
+                scope=f"{identity.cluster} {clock_id}", start=identity.boots, boot_ms=self.clock.boot_ms
+            )
         self._introduce(identity, environment, transport)
 
         self._gossip = gossip = self.make_gossip(identity, environment, host, transport, endpoint)
@@ -450,6 +454,9 @@ class Node:
             lambda: watch.room_bytes,
             partial(reserved_bytes, directory.path),
         )
+
+    def boot_clock_id(self) -> str:
+        return boot_clock_id() if isinstance(self.clock, SystemClock) else ""
 
     def _guard_lmdb(self, marker: SuspectMarker) -> None:
         if self.crash_guard is not None:

@@ -194,7 +194,7 @@ class Applier:
         environment.work.upkeep_wanted[replica.group] = None
         timers, lease_timers = state.timers, state.leases.timers
         if timers.changed or timers.measured:
-            replica.countdown.follow()
+            replica.countdown.follow(replica.log.known_at(entry.index))
         if lease_timers.changed or lease_timers.measured:
             replica.lease_clock.follow(leads=own is not None)
         operations, changes = 0, state.changes

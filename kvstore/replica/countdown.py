@@ -3,8 +3,9 @@
 Every replica counts from the moment it applies a timer's entry, so a new leader simply continues. It holds only the
 timers that are due next (timer_queue.py). It loads the others in steps when their time approaches, and derives their
 deadlines from timelines: its own, or the checkpoints if it did not see them start, as after a restart.
+What it loads or replays after a restart counts from when its log had it, if that is known (storage/log/horizon.py).
 
-Invariant: a deadline is at least the timer's duration after its entry was committed. The wall clock is never read.
+Invariant: a deadline is at least the timer's duration after a leader created its entry. The wall clock is never read.
 """
 
 from __future__ import annotations
@@ -35,12 +36,13 @@ def checkpoint_interval(age_ms: int) -> int:
 class Countdown:
     __slots__ = ("_clock", "_measured_at", "_outdated", "_pool", "_seen", "_starts", "_timers", "queue")
 
-    def __init__(self, timers: Timers, clock: Clock, pool: TimerPool) -> None:
+    def __init__(self, timers: Timers, clock: Clock, pool: TimerPool, known_at: int | None = None) -> None:
+        """`known_at`: a past time at which this state of the timers existed already."""
         self._timers = timers
         self._clock = clock
         self._pool = pool
         self.queue = TimerQueue(pool, unread=bool(timers.elapsed))
-        self._starts = timeline.shifted(timers.elapsed, self._now())
+        self._starts = timeline.shifted(timers.elapsed, self._now() if known_at is None else known_at)
         self._seen = SeenStarts()
         self._outdated = False  # `_starts` gives notably earlier deadlines than the queue has
         self._measured_at: int | None = None  # the last checkpoint; None = one is wanted now
@@ -58,21 +60,24 @@ class Countdown:
         """Rounded up, as a start time must be."""
         return self._clock.boot_ms() + 1
 
-    def follow(self) -> None:
-        """Take over what the entry just applied did to the timers."""
+    def follow(self, known_at: int | None = None) -> None:
+        """Take over what the entry just applied did to the timers. `known_at`: a past time at which it existed."""
         timers, queue, now = self._timers, self.queue, self._now()
+        start = now if known_at is None else known_at
         first = 0
         for key, timer in timers.changed:
             if timer is None:
                 queue.remove(key)
             else:
                 first = first or timer.serial
-                queue.set((now + timer.duration_ms, key, timer.serial), now, restarted=timer.serial in timers.restarted)
+                queue.set(
+                    (start + timer.duration_ms, key, timer.serial), now, restarted=timer.serial in timers.restarted
+                )
         if first:
-            self._seen = self._seen.extended(first, timers.serial, now)
-            self._starts = timeline.extended(self._starts, first, timers.serial, now)
+            self._seen = self._seen.extended(first, timers.serial, start)
+            self._starts = timeline.extended(self._starts, first, timers.serial, start)
         if timers.measured:
-            self._learn(timeline.shifted(timers.elapsed, now), now)
+            self._learn(timeline.shifted(timers.elapsed, start), now)
         timers.begin_entry()
 
     def _learn(self, measured: Timeline, now: int) -> None:

@@ -137,7 +137,8 @@ class Replica:
         self._held_at_ms = -1  # start of the wait for a merge source; -1 = not waiting
         self._deposed_at_ms = -1  # when leadership was lost with proposals pending; -1 = none, or already handled
         if state is not None:
-            self.countdown = Countdown(state.timers, environment.clock, environment.timer_pool)
+            known_at = log.known_at(state.applied_index)  # not for leases: their holders could not renew meanwhile
+            self.countdown = Countdown(state.timers, environment.clock, environment.timer_pool, known_at)
             self.lease_clock = LeaseClock(state, environment)
             self.learn_membership()
             self.note_locks()

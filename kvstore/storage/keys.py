@@ -47,6 +47,7 @@ class LogKind(IntEnum):
     JOURNAL = 7  # under NODE: (journal epoch, number) of the last journal record applied to LMDB
     INVENTORY = 8  # under NODE, followed by the end of a range instead of an index
     COMMIT = 9  # under NODE: the inventory's commit record
+    HORIZON = 10  # under NODE; see log/horizon
 
 
 def log_key(group: int, kind: LogKind, index: int = 0) -> bytes:

@@ -112,6 +112,9 @@ class GroupLog(LogReader, Protocol):
     def bytes_behind(self, index: int) -> int:
         """Estimate the bytes that compacting up to and including `index` would free."""
 
+    def known_at(self, index: int) -> int | None:
+        """A time before this start, on the boot clock, by which the log up to `index` existed. None without proof."""
+
 
 class LogStore(Protocol):
     """The durable logs of all groups of the node, written by one thread, one fsynced transaction at a time."""

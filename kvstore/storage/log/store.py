@@ -13,8 +13,8 @@ import asyncio
 import struct
 from abc import ABC, abstractmethod
 from collections import Counter
-from collections.abc import Iterable, Iterator, Mapping, Sequence
-from contextlib import contextmanager
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from contextlib import contextmanager, suppress
 from functools import partial
 from pathlib import Path
 from types import MappingProxyType
@@ -40,10 +40,19 @@ from kvstore.storage.keys import NODE, LogKind, log_key, parse_log_key
 from kvstore.storage.lmdb_env import load_failure, open_environment, sizes, write_failure
 from kvstore.storage.lmdb_file import DATA_FILE
 from kvstore.storage.log.group_log import GroupLogView
+from kvstore.storage.log.horizon import Horizon, HorizonKeeper
 from kvstore.storage.log.journal import SEGMENT_BYTES, JournalFiles
 from kvstore.storage.log.journal_files import FolderFiles
 from kvstore.storage.log.journaled_env import JournaledEnv, Writers, WriterThreads
-from kvstore.storage.log.writes import GroupWrite, entry_bounds, garbage_of, group_numbers, is_destroyed
+from kvstore.storage.log.writes import (
+    HORIZON_KEY,
+    GroupWrite,
+    WriteHead,
+    entry_bounds,
+    garbage_of,
+    group_numbers,
+    is_destroyed,
+)
 from kvstore.storage.pace import Pace, Pacer
 from kvstore.storage.protocol import Done, LogWrite, NodeIdentity, OnFatal, ReplicaIdentity, nobody_waits
 from kvstore.storage.writer import OnCommit
@@ -75,6 +84,7 @@ class EnvLogStore(ABC):
         self._where = where
         self._cache_bytes_max = cache_bytes_max
         self._views: dict[int, GroupLogView] = {}
+        self._horizon: HorizonKeeper | None = None
         self.journaled = JournaledEnv(
             env,
             files,
@@ -136,6 +146,16 @@ class EnvLogStore(ABC):
     def _raise_format(self, identity: NodeIdentity) -> None:  # noqa: B027 - only a directory has a format
         """Runs before the identity is stored, since a cluster version enables new kinds of data."""
 
+    def keep_horizon(self, *, scope: str, start: int, boot_ms: Callable[[], int]) -> None:
+        """Let this start and the next one know how old the log is. Only groups that are opened later gain by it."""
+        stored = None
+        with suppress(DamagedRecord), self.journaled.begin() as txn:  # without it, timers are only late
+            if (raw := txn.get(HORIZON_KEY)) is not None:
+                stored = records.decode_struct(HORIZON_KEY, raw, Horizon)
+        self._horizon = HorizonKeeper(stored, scope=scope, start=start, boot_ms=boot_ms)
+        if self._horizon.inherited_ms is not None:  # this start may end before it gets any entry
+            self.journaled.submit((GroupWrite(WriteHead(NODE, horizon=self._horizon.current)),), nobody_waits)
+
     def groups(self) -> Mapping[int, ReplicaIdentity]:
         return MappingProxyType(self._identities)
 
@@ -163,6 +183,8 @@ class EnvLogStore(ABC):
         # term.
         damaged_at = lost if lost > max(verify_from, view.last_index()) else 0
         self._views[group] = view
+        if self._horizon is not None and self._horizon.inherited_ms is not None:
+            view.inherit(self._horizon.inherited_ms)
         if damaged_at or last_found > view.last_index():
             self._drop_tail(view, last_found, damaged_at)
         if garbage is not None:
@@ -227,7 +249,7 @@ class EnvLogStore(ABC):
 
     def submit(self, writes: Sequence[LogWrite], done: Done) -> None:
         prepared: list[GroupWrite] = []
-        size = 0
+        size, grows = 0, False
         for write in writes:
             view = self._views.get(write.group) or self.open_group(write.group, verify_from=0)
             try:
@@ -238,10 +260,14 @@ class EnvLogStore(ABC):
             self._identities[write.group] = view.identity
             for entry in write.entries:
                 size += len(entry.data)
+            grows = grows or bool(write.entries or write.reset)
+        if grows and self._horizon is not None and self._horizon.advance():
+            prepared.append(GroupWrite(WriteHead(NODE, horizon=self._horizon.current)))
         self.journaled.submit(tuple(prepared), done, entry_bytes=size)
 
     def _stored(self, writes: Iterable[GroupWrite]) -> None:
         counts = Counter([write.head.group for write in writes])
+        del counts[NODE]
         for group, count in counts.items():
             self._views[group].stored(count, cache_bytes_max=self._cache_bytes_max // len(counts))
 

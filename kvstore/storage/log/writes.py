@@ -19,8 +19,10 @@ from kvstore.storage.inventory.blocks import END
 from kvstore.storage.inventory.reader import Reader
 from kvstore.storage.inventory.writer import Writer
 from kvstore.storage.keys import NODE, LogKind, entry_keys, log_key, parse_log_key
+from kvstore.storage.log.horizon import Horizon
 from kvstore.storage.protocol import ReplicaIdentity
 
+HORIZON_KEY = log_key(NODE, LogKind.HORIZON)
 STEP_PUTS = 16  # puts between pacer checkpoints
 
 
@@ -49,6 +51,7 @@ class WriteHead(msgspec.Struct, array_like=True, gc=False):
     destroy: bool = False
     first: int = 0  # index of the first entry
     sizes: tuple[int, ...] = ()  # bytes of each entry's record
+    horizon: Horizon | None = None  # the only change of the group NODE
 
 
 class GroupWrite(msgspec.Struct, gc=False):
@@ -71,6 +74,8 @@ def apply_all(
     by_group: defaultdict[int, list[GroupWrite]] = defaultdict(list)
     for write in writes:
         by_group[write.head.group].append(write)
+    if moves := by_group.pop(NODE, None):
+        txn.put(HORIZON_KEY, records.encode_struct(HORIZON_KEY, moves[-1].head.horizon))
     count = 0
     for group, own in by_group.items():
         for write in _merge_appends(group, own):
