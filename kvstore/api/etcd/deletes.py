@@ -14,9 +14,11 @@ from kvstore.api.etcd import messages as pb
 from kvstore.api.etcd.batcher import Batcher
 from kvstore.api.etcd.ranges import Budget, Listed, RangeReader
 from kvstore.api.etcd.rpc import Call, RpcError
-from kvstore.base.key_ranges import overlap
 from kvstore.base.limits import DEADLINE_MS_MAX
 from kvstore.operations.etcd import Changed, NestedDone, NestedTxn, Range, Remove, Update, steps_of
+from kvstore.operations.etcd_validation import BOUND_BYTES_MAX
+
+_AFTER_ALL = b"\xff" * (BOUND_BYTES_MAX + 1)
 
 Previous = dict[int, list[bytes]]
 """By the `id` of a Remove: its `prev_kvs`, as the parts of a Composed, if its result lacks them."""
@@ -36,7 +38,8 @@ async def write(batcher: Batcher, reader: RangeReader, call: Call, txn: NestedTx
     try:
         return await batcher.write(patient(call), txn), {}
     except RpcError as error:
-        removes = [one for one in ranges_deleted(txn) if one.previous and _is_apart(one, txn)]
+        overlapping = _overlapping(txn)
+        removes = [one for one in ranges_deleted(txn) if one.previous and id(one) not in overlapping]
         if error.message != errors.TOO_LARGE.message or not removes:
             raise
     async with reader.budget(call, serializable=False) as budget:
@@ -55,14 +58,21 @@ async def write(batcher: Batcher, reader: RangeReader, call: Call, txn: NestedTx
         return done, {id(one): await _as_previous(listings[id(one)].kvs, budget) for one in wanted}
 
 
-def _is_apart(remove: Remove, txn: NestedTxn) -> bool:
-    """Whether no other operation writes in its range, so that it deletes exactly what was there before."""
-    others = [
-        (one.start, one.end) if isinstance(one, Remove) else (one.key, one.key + b"\0")
+def _overlapping(txn: NestedTxn) -> set[int]:
+    """The `id` of each write that shares a key with another. Any other Remove deletes exactly what was there before."""
+    writes = [
+        (one.start, one.end or _AFTER_ALL, id(one)) if isinstance(one, Remove) else (one.key, one.key + b"\0", id(one))
         for one in steps_of(txn)
-        if isinstance(one, Remove | Update) and one is not remove
+        if isinstance(one, Remove | Update)
     ]
-    return not any(overlap(remove.start, remove.end, *other) for other in others)
+    found: set[int] = set()
+    reach, farthest = b"", 0
+    for start, end, write in sorted(writes):
+        if start < min(end, reach):
+            found |= {write, farthest}
+        if end > max(start, reach):
+            reach, farthest = end, write
+    return found
 
 
 def _deleting(txn: NestedTxn, done: NestedDone) -> Iterator[Remove]:
