@@ -132,6 +132,8 @@ class CredentialAdmin:
         """Existing credentials are kept, so an import cannot undo a rotation or lock out its own caller."""
         if document.credentials:
             self._require_authentication()
+        if document.has_etcd_limits:
+            self._environment.cluster_version.require(Feature.ETCD_LIMITS)
         credentials = [edits.from_entry(one) for one in document.credentials]
         # A large import takes several commits, so check all of it first.
         merged = edits.add(await self._refresh(), credentials)

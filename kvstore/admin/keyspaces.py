@@ -24,6 +24,7 @@ from kvstore.admin.policy import PolicyAdmin
 from kvstore.base import documents
 from kvstore.base.errors import Conflict, Invalid, KVError, NotFound, NotLeader, Unavailable
 from kvstore.base.ids import DEFAULT_KEYSPACE_NAME, META_SHARD
+from kvstore.base.policy_document import ETCD_LIMITS
 from kvstore.base.versions import Feature
 from kvstore.host.driver import HostDriver
 from kvstore.meta.archives import read_restoring
@@ -92,9 +93,9 @@ class KeyspaceAdmin:
     async def create(
         self, name: str, factor: int | None, settings: Mapping[str, int | str] | None = None
     ) -> documents.KeyspaceDone:
-        """`settings` may have kind, history_seconds, history_bytes and long_keys."""
+        """`settings` may have kind, history_seconds, history_bytes, long_keys and the ETCD_LIMITS."""
         if settings:  # an older meta leader does not know the argument
-            self._require(Feature.HISTORY)
+            self._require(Feature.ETCD_LIMITS if settings.keys() & ETCD_LIMITS else Feature.HISTORY)
         call = calls.create_keyspace(name=name, factor=factor, settings=dict(settings) if settings else None)
         answer = await self._node.at_leader(META_SHARD, call)
         self._keyspaces.learn({name: answer["number"]})

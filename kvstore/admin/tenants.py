@@ -15,7 +15,7 @@ from kvstore.admin.tenant_usage import Meter
 from kvstore.base import documents
 from kvstore.base.errors import Invalid, NotFound, Overloaded, Timeout, Unavailable
 from kvstore.base.ids import META_SHARD
-from kvstore.base.policy_document import FIXED_SETTINGS
+from kvstore.base.policy_document import ETCD_LIMITS, FIXED_SETTINGS
 from kvstore.base.rate_limit import Throttle
 from kvstore.base.versions import Feature
 from kvstore.meta.keyspaces import numbers_of, read_keyspaces
@@ -89,6 +89,8 @@ class TenantAdmin:
         feature = Feature.HISTORY if changes.keys() & {"history_seconds", "history_bytes"} else Feature.POLICY
         if "disarm" in changes:
             feature = Feature.ALARMS
+        if changes.keys() & ETCD_LIMITS:
+            feature = Feature.ETCD_LIMITS
         version.require(feature)  # an older meta leader does not know the operation
         try:
             return await self._node.at_leader(META_SHARD, calls.set_tenant(name=name, changes=dict(changes)))
@@ -163,7 +165,7 @@ class TenantAdmin:
 
 
 def _settings(tenant: Tenant) -> documents.KeyspaceSettings:
-    return {
+    settings: documents.KeyspaceSettings = {
         "quota_bytes": tenant.quota_bytes,
         "rate_limit": tenant.rate_limit,
         "suspended": tenant.suspended,
@@ -172,3 +174,6 @@ def _settings(tenant: Tenant) -> documents.KeyspaceSettings:
         "long_keys": tenant.long_keys,
         "kind": tenant.kind,
     }
+    if tenant.etcd:
+        settings["max_txn_ops"], settings["max_request_bytes"] = tenant.max_txn_ops, tenant.max_request_bytes
+    return settings

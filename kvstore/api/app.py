@@ -41,7 +41,7 @@ from kvstore.api.rest.watch import WatchEndpoint
 from kvstore.api.rest.workflows import WorkflowEndpoint
 from kvstore.api.routes import ROUTES, VALUE, Endpoints, Route
 from kvstore.api.stream.socket import STREAMS, StreamEndpoint
-from kvstore.base.limits import CONNECTIONS_MAX, ETCD_VALUE_BYTES_MAX, Limits
+from kvstore.base.limits import CONNECTIONS_MAX, ETCD_REQUEST_BYTES_MAX, Limits
 from kvstore.base.long_work import LongWork
 from kvstore.base.memory import Memory
 from kvstore.base.metrics import Metrics
@@ -137,7 +137,7 @@ def _add_route(router: web.UrlDispatcher, route: Route, handler: Handler, limits
     for plain, pattern in _PATTERNS.items():
         path = path.replace(plain, pattern)
     if route.body is VALUE:
-        expect = permission(limits.value_bytes_max, deferred_max=ETCD_VALUE_BYTES_MAX)
+        expect = permission(limits.value_bytes_max, deferred_max=ETCD_REQUEST_BYTES_MAX)
     else:
         expect = permission(limits.request_bytes_max)
     router.add_route(route.method, path, handler, expect_handler=expect)

@@ -12,7 +12,14 @@ from kvstore.api.rest.arguments import IDEMPOTENCY_KEY_CHARS_MAX, NAME_PATTERN, 
 from kvstore.api.rest.openapi_schemas import JSON, RAW, TIME, TTL, Json, reference, schemas, with_explicit_types
 from kvstore.api.routes import BY_TAG, VALUE, Route
 from kvstore.base.errors import CODES, Code
-from kvstore.base.limits import DEADLINE_MS_DEFAULT, KEY_BYTES_MAX, LONG_KEY_BYTES_MAX, ROUTES_WAIT_MS_MAX, Limits
+from kvstore.base.limits import (
+    DEADLINE_MS_DEFAULT,
+    ETCD_REQUEST_BYTES_MAX,
+    KEY_BYTES_MAX,
+    LONG_KEY_BYTES_MAX,
+    ROUTES_WAIT_MS_MAX,
+    Limits,
+)
 from kvstore.base.policy_document import DURATION_SECONDS_MAX
 from kvstore.meta.archives import LOCATION_CHARS_MAX
 from kvstore.operations.leases import LEASE_PAGE_MAX
@@ -361,7 +368,7 @@ def _operation(route: Route, tag: str, limits: Limits) -> Json:
         operation["parameters"].append(_accept(list(offered)))
     body = route.body
     if body is VALUE:
-        body = {RAW: {"schema": {"maxLength": limits.for_keyspace(etcd=True).value_bytes_max}}}
+        body = {RAW: {"schema": {"maxLength": limits.raised_to(ETCD_REQUEST_BYTES_MAX).value_bytes_max}}}
     if body is not None:
         operation["requestBody"] = {"required": route.body_required, "content": body}
     return operation

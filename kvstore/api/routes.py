@@ -169,7 +169,7 @@ _DATA = (
           {"200": {"description": "The key exists.", "headers": _REVISIONS}, "304": _NOT_MODIFIED},
           (*_PAST_READ, Code.CONFLICT), _KEY_READ),
     Route("PUT /v1/kv/{keyspace}/{key}", Need.GRANT, lambda api: api.keys.put, "put",
-          "Set a key; the body is the value, up to {limits.value_bytes_max} bytes (1.5 MiB in an etcd keyspace).",
+          "Set a key; the body is the value, up to {limits.value_bytes_max} bytes (or an etcd keyspace's limit).",
           _ok("PutDone", "The write is durable on a majority of replicas.", "ETag"), _WRITE,
           f"{_KEY_WRITE} ttl lease", body=VALUE),
     Route("DELETE /v1/kv/{keyspace}/{key}", Need.GRANT, lambda api: api.keys.delete, "delete",

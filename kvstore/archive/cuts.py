@@ -32,6 +32,7 @@ from kvstore.base.shards import keyspace_range
 
 FORMAT = 1
 LINEAGE_FORMAT = 2  # adds `unseen_from_ms`, and to a ClusterManifest `earlier`, `keyspaces`, `pause` and `successor`
+ETCD_LIMITS_FORMAT = 3  # only for a file with max_txn_ops or max_request_bytes, which older followers take for damage
 HISTORIES = "histories/"
 CLUSTER = "cluster"  # the series of credentials, limits and settings
 DOCUMENT_BYTES_MAX = 64 * MIB
@@ -229,8 +230,8 @@ def decode(data: bytes, kind: type[D], name: str) -> D:
     if hashlib.sha256(b"{" + data[head.end() :]).hexdigest() != head[1].decode():
         raise BackupDamaged(f"{name} does not match its checksum")
     try:
-        if (found := msgspec.json.decode(data, type=_Version).format) not in (FORMAT, LINEAGE_FORMAT):
-            raise NewerFormat(f"{name} has format {found}; this program reads {FORMAT} to {LINEAGE_FORMAT}")
+        if not FORMAT <= (found := msgspec.json.decode(data, type=_Version).format) <= ETCD_LIMITS_FORMAT:
+            raise NewerFormat(f"{name} has format {found}; this program reads {FORMAT} to {ETCD_LIMITS_FORMAT}")
         return msgspec.json.decode(data, type=kind)
     except (msgspec.MsgspecError, UnicodeDecodeError, RecursionError) as error:
         raise BackupDamaged(f"{name} can't be decoded: {error}") from None

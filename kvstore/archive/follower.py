@@ -595,7 +595,7 @@ class Follower:
         shared.label()  # notices a pause
         shared.pause = retention.main_pause(shared.pause, newest.pause if newest else (0, 0), shared.retain_ms)
         fields: dict[str, Any] = {
-            "format": newest.format if newest else cuts.FORMAT,
+            "format": min(newest.format, cuts.LINEAGE_FORMAT) if newest else cuts.FORMAT,
             "interval_ms": int(options.interval * 1_000),
             "retain_ms": shared.retain_ms,
             "only": options.only,
@@ -605,11 +605,13 @@ class Follower:
         is_shared = newest is not None and (self._claim.guest or self._loop.time() < self._format_kept_until)
         if self._version.allows(Feature.LINEAGE) and not is_shared:  # the other follower may be of an older release
             fields["format"] = cuts.LINEAGE_FORMAT
-        if fields["format"] == cuts.LINEAGE_FORMAT:
-            fields["keyspaces"] = {one.series: one.name for one in survey.keyspaces if self._is_followed(one)}
-            fields["pause"] = shared.pause
         if not options.only:
             fields["settings"], fields["policy"] = await self._cluster.configuration()
+            if fields["policy"].has_etcd_limits:
+                fields["format"] = cuts.ETCD_LIMITS_FORMAT
+        if fields["format"] >= cuts.LINEAGE_FORMAT:
+            fields["keyspaces"] = {one.series: one.name for one in survey.keyspaces if self._is_followed(one)}
+            fields["pause"] = shared.pause
         if survey.time_offset_ms or (newest is not None and TIME_OFFSET in newest.settings):
             fields["settings"] = {**fields.get("settings", {}), TIME_OFFSET: survey.time_offset_ms}
         changed = {name for name, value in fields.items() if newest is None or getattr(newest, name) != value}

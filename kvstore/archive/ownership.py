@@ -160,7 +160,7 @@ class Claim:
             earlier = [one for one in newest.clusters if one != fields["cluster"]]
             fields = {**fields, "earlier": tuple(earlier[-EARLIER_MAX:])}
         if newest is not None and newest.successor:  # a rival has just closed it
-            fields = {**fields, "format": newest.format, "successor": newest.successor}
+            fields = {**fields, "format": max(newest.format, fields["format"]), "successor": newest.successor}
         stays = self.guest and newest is not None and newest.cluster == fields["cluster"]
         own_id = self._id or f"{time_ms:015}-{self._random}"
         manifest = cuts.sealed(
@@ -185,7 +185,7 @@ class Claim:
             return None
         own = ("checksum", "archive", "time_ms", "number", "previous", "follower", "unseen_from_ms")
         fields = {name: value for name, value in asdict(newest).items() if name not in own}
-        fields |= {"format": cuts.LINEAGE_FORMAT, "successor": adopted_id(cluster, taken)}
+        fields |= {"format": max(newest.format, cuts.LINEAGE_FORMAT), "successor": adopted_id(cluster, taken)}
         return self.append(max(self._archive.latest_ms(), newest.time_ms + 1), fields)
 
     def _next_number(self) -> int:

@@ -25,6 +25,7 @@ from kvstore.base.shards import keyspace_range
 # A backup has the lowest format that can hold it, so 0.2 can read one that uses no newer feature.
 POLICY_FORMAT = 2  # adds `policy`
 EXTENDED_FORMAT = 3  # adds keyspace settings, and attribute and lease frames in pieces
+ETCD_LIMITS_FORMAT = 4  # adds max_txn_ops and max_request_bytes, to keyspace settings and to the policy
 PER_SHARD = "backup.per_shard"
 """Lists the keyspaces that are not one moment. It is in `settings`, because 0.2 refuses unknown fields elsewhere."""
 RESTORING = "backup.restoring"
@@ -41,6 +42,12 @@ class KeyspaceSettings(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=
     history_bytes: int | None = None
     long_keys: bool = False
     kind: Kind = "standard"
+    max_txn_ops: int | None = None
+    max_request_bytes: int | None = None
+
+    @property
+    def has_etcd_limits(self) -> bool:
+        return self.max_txn_ops is not None or self.max_request_bytes is not None
 
     @classmethod
     def of(cls, row: Mapping[str, Any]) -> KeyspaceSettings:
@@ -155,6 +162,8 @@ def finished(
         manifest = msgspec.structs.replace(manifest, format=POLICY_FORMAT, stored_policy=policy)
     if manifest.is_extended:
         manifest = msgspec.structs.replace(manifest, format=EXTENDED_FORMAT)
+    if policy.has_etcd_limits or any(one.settings.has_etcd_limits for one in manifest.keyspaces):
+        manifest = msgspec.structs.replace(manifest, format=ETCD_LIMITS_FORMAT)
     complaints = incomplete(manifest)
     if complaints:
         raise BackupDamaged("; ".join(complaints))
@@ -217,9 +226,9 @@ def read(store: Store) -> Manifest:
         raise BackupDamaged(f"{MANIFEST} is missing: there is no backup here, or it was never finished") from None
     except (msgspec.MsgspecError, UnicodeDecodeError, RecursionError) as error:
         raise BackupDamaged(f"{MANIFEST} can't be decoded: {error}") from None
-    if not FORMAT <= manifest.format <= EXTENDED_FORMAT:
+    if not FORMAT <= manifest.format <= ETCD_LIMITS_FORMAT:
         raise BackupDamaged(
-            f"{MANIFEST} has format {manifest.format}; this program reads {FORMAT} to {EXTENDED_FORMAT}"
+            f"{MANIFEST} has format {manifest.format}; this program reads {FORMAT} to {ETCD_LIMITS_FORMAT}"
         )
     if manifest.checksum != checksum_of(manifest):
         raise BackupDamaged(f"{MANIFEST} does not match its checksum")

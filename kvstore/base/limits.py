@@ -28,7 +28,12 @@ PREPARED_ATTEMPTS_MAX = 1_024  # transactions that hold locks in one shard
 
 # SOFT: best kept equal on all nodes, but differences are safe.
 VALUE_BYTES_MAX = 1 * MIB  # one value must not stall the loop: 1 MiB takes about 1 ms to copy, check and write
-ETCD_VALUE_BYTES_MAX = 3 * MIB // 2  # in an etcd keyspace; etcd's default request limit
+# An etcd keyspace's max_request_bytes and max_txn_ops. Only the node that receives a request checks them, never apply.
+ETCD_REQUEST_BYTES_MIN = 1 * KIB
+ETCD_REQUEST_BYTES_DEFAULT = 3 * MIB // 2  # etcd's
+ETCD_REQUEST_BYTES_MAX = 3 * MIB  # the largest stored value; its frame fits REQUEST_BYTES_MAX and the smallest pools
+ETCD_TXN_OPERATIONS_DEFAULT = 128  # etcd's
+ETCD_TXN_OPERATIONS_MAX = 1_024  # a branch is applied in one step, so it may be no longer than an entry
 REQUEST_BYTES_MAX = 4 * MIB  # one HTTP body or stream message
 STREAM_REPLY_BYTES_MAX = 16 * MIB  # one stream message to a client
 BATCH_OPERATIONS_MAX = 1_000  # one atomic batch
@@ -122,8 +127,9 @@ class Limits:
         assert 0 < self.value_bytes_max <= self.request_bytes_max - 64 * KIB
         assert self.request_bytes_max <= PEER_MESSAGE_BYTES_MAX // 2
 
-    def for_keyspace(self, *, etcd: bool) -> Limits:
-        return _with_etcd_values(self) if etcd else self
+    def raised_to(self, value_bytes: int) -> Limits:
+        """The limits of a keyspace that allows values of this size, whatever the node's own limit."""
+        return _with_values(self, value_bytes) if value_bytes > self.value_bytes_max else self
 
 
 def disk_free_bytes_min(
@@ -133,13 +139,15 @@ def disk_free_bytes_min(
     return max(at_least, int(total_bytes * fraction))
 
 
-@lru_cache(maxsize=8)
-def _with_etcd_values(limits: Limits) -> Limits:
-    return replace(limits, value_bytes_max=max(limits.value_bytes_max, ETCD_VALUE_BYTES_MAX))
+@lru_cache(maxsize=64)
+def _with_values(limits: Limits, value_bytes: int) -> Limits:
+    return replace(limits, value_bytes_max=value_bytes)
 
 
 assert KEY_BYTES_MAX + KEYSPACE_PREFIX_BYTES + 1 <= 511
-assert SCAN_BYTES_MAX + ETCD_VALUE_BYTES_MAX < STREAM_REPLY_BYTES_MAX
+assert SCAN_BYTES_MAX + ETCD_REQUEST_BYTES_MAX < STREAM_REPLY_BYTES_MAX
+assert ETCD_REQUEST_BYTES_MAX + MIB <= REQUEST_BYTES_MAX
+assert ETCD_TXN_OPERATIONS_MAX <= ENTRY_OPERATIONS_MAX
 assert ENTRY_BYTES_MAX <= UNCOMMITTED_BYTES_MAX // 4
 assert LOG_CACHE_BYTES <= LOG_KEEP_BYTES
 assert FRAME_OPERATIONS_MAX <= ENTRY_OPERATIONS_MAX

@@ -14,6 +14,11 @@ from msgspec import Meta
 
 from kvstore.base.limits import (
     ETCD_HISTORY_BYTES_DEFAULT,
+    ETCD_REQUEST_BYTES_DEFAULT,
+    ETCD_REQUEST_BYTES_MAX,
+    ETCD_REQUEST_BYTES_MIN,
+    ETCD_TXN_OPERATIONS_DEFAULT,
+    ETCD_TXN_OPERATIONS_MAX,
     HISTORY_BYTES_DEFAULT,
     HISTORY_SECONDS_DEFAULT,
     KEY_BYTES_MAX,
@@ -22,6 +27,7 @@ from kvstore.base.limits import (
 GRANTS_MAX = 64  # per credential
 DURATION_SECONDS_MAX = 3_650 * 86_400
 HISTORY_UNLIMITED = DURATION_SECONDS_MAX  # as history_seconds
+ONLY_ETCD = "only an etcd keyspace has max_txn_ops and max_request_bytes"
 RESERVED_NAMES = ("root", "anonymous")
 _NAME = "[A-Za-z0-9][A-Za-z0-9._-]{0,62}"
 
@@ -33,15 +39,24 @@ Hash = Annotated[str, Meta(pattern="^([0-9a-f]{64})?$", max_length=64)]  # SHA-2
 UnixMs = Annotated[int, Meta(ge=0, le=10**13)]
 Lifetime = Annotated[int, Meta(ge=1, le=DURATION_SECONDS_MAX)]  # seconds from now
 Limit = Annotated[int, Meta(ge=0, le=(1 << 63) - 1)]  # 0 = unlimited
+TxnOps = Annotated[int, Meta(ge=1, le=ETCD_TXN_OPERATIONS_MAX)]
+RequestBytes = Annotated[int, Meta(ge=ETCD_REQUEST_BYTES_MIN, le=ETCD_REQUEST_BYTES_MAX)]
 
 FIXED_SETTINGS = ("kind", "long_keys")  # chosen when a keyspace is created
+ETCD_LIMITS = {"max_txn_ops": ETCD_TXN_OPERATIONS_DEFAULT, "max_request_bytes": ETCD_REQUEST_BYTES_DEFAULT}
+"""The settings that only an etcd keyspace has, with their defaults."""
 KIND_DEFAULTS: dict[str, dict[str, int]] = {
     "standard": {
         "history_seconds": HISTORY_SECONDS_DEFAULT,
         "history_bytes": HISTORY_BYTES_DEFAULT,
         "long_keys": False,
     },
-    "etcd": {"history_seconds": HISTORY_UNLIMITED, "history_bytes": ETCD_HISTORY_BYTES_DEFAULT, "long_keys": True},
+    "etcd": {
+        "history_seconds": HISTORY_UNLIMITED,
+        "history_bytes": ETCD_HISTORY_BYTES_DEFAULT,
+        "long_keys": True,
+        **ETCD_LIMITS,
+    },
 }
 
 
@@ -137,11 +152,20 @@ class TenantEntry(_Document, frozen=True):
     history_bytes: Annotated[int, Meta(ge=1, le=(1 << 63) - 1)] = HISTORY_BYTES_DEFAULT
     long_keys: bool = False  # fixed at creation, so an import only checks it
     kind: Kind = "standard"  # likewise
+    max_txn_ops: TxnOps = ETCD_TXN_OPERATIONS_DEFAULT
+    max_request_bytes: RequestBytes = ETCD_REQUEST_BYTES_DEFAULT
 
     def __post_init__(self) -> None:
         check_name(self.keyspace, "keyspace")
         if self.kind == "etcd" and not (self.long_keys and self.history_seconds):
             raise ValueError("an etcd keyspace cannot turn off long keys or history")
+        if self.kind != "etcd" and self.has_etcd_limits:
+            raise ValueError(ONLY_ETCD)
+
+    @property
+    def has_etcd_limits(self) -> bool:
+        """Whether it differs from ETCD_LIMITS. Releases before 0.6 cannot decode such an entry."""
+        return any(getattr(self, name) != default for name, default in ETCD_LIMITS.items())
 
 
 class PolicyDocument(_Document, frozen=True):
@@ -154,3 +178,7 @@ class PolicyDocument(_Document, frozen=True):
         for names in ([one.name for one in self.credentials], [one.keyspace for one in self.tenants]):
             if len(set(names)) < len(names):
                 raise ValueError("a credential or tenant is listed twice")
+
+    @property
+    def has_etcd_limits(self) -> bool:
+        return any(one.has_etcd_limits for one in self.tenants)

@@ -53,6 +53,7 @@ class Feature(StrEnum):
     FORCED_REMOVAL = "requiring force to remove a stopped node that a shard needs"
     DELETE_PAGES = "recognizing a retried REST range delete after a split or merge"
     LOST_RECORDS = "continuing without a damaged record in a shard's only copy"
+    ETCD_LIMITS = "changing an etcd keyspace's limits on transactions and requests"
 
 
 SINCE: Mapping[Feature, str] = {
@@ -82,6 +83,7 @@ SINCE: Mapping[Feature, str] = {
     Feature.FORCED_REMOVAL: "0.5.0",
     Feature.DELETE_PAGES: "0.5.0",
     Feature.LOST_RECORDS: "0.6.0",
+    Feature.ETCD_LIMITS: "0.6.0",
 }
 assert set(SINCE) == set(Feature)
 

@@ -20,7 +20,7 @@ from kvstore.base.limits import KIB, MIB
 
 BOM = "\ufeff"
 UNDECODABLE = "\udcff"
-RECORD_CHARS_MAX = 10 * MIB  # a value of 1.5 MiB takes 9 MiB when every byte is escaped
+RECORD_CHARS_MAX = 19 * MIB  # a value of 3 MiB takes 18 MiB when every byte is escaped
 _SIGNATURE_BYTES = 20  # reaches the magic number of etcd's database; less than the shortest JSON record
 _ERROR_HANDLER = "kvstore.undecodable"
 _ENCODINGS = (

@@ -17,7 +17,14 @@ from typing import Literal, NamedTuple
 import msgspec
 
 from kvstore.base.errors import TooLarge
-from kvstore.base.limits import BATCH_OPERATIONS_MAX, HISTORY_BYTES_DEFAULT, HISTORY_SECONDS_DEFAULT, MIB
+from kvstore.base.limits import (
+    BATCH_OPERATIONS_MAX,
+    ETCD_REQUEST_BYTES_DEFAULT,
+    ETCD_TXN_OPERATIONS_DEFAULT,
+    HISTORY_BYTES_DEFAULT,
+    HISTORY_SECONDS_DEFAULT,
+    MIB,
+)
 from kvstore.base.policy_document import Kind
 from kvstore.base.time_corrections import UNCORRECTED, Corrections
 from kvstore.meta.members import all_items
@@ -75,6 +82,9 @@ class Tenant(msgspec.Struct, frozen=True, omit_defaults=True):
     long_keys: bool = False  # fixed at creation
     etcd: bool = False  # fixed at creation: one shard that never splits, which the etcd API can serve
     alarms: tuple[Alarm, ...] = ()  # not a setting: exports and backups omit them
+    # Releases before 0.6 ignore these two, and drop them when they rewrite the record; see Feature.ETCD_LIMITS.
+    max_txn_ops: int = ETCD_TXN_OPERATIONS_DEFAULT
+    max_request_bytes: int = ETCD_REQUEST_BYTES_DEFAULT
 
     @property
     def kind(self) -> Kind:

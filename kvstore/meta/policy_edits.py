@@ -13,7 +13,15 @@ import msgspec
 from msgspec.structs import asdict, replace
 
 from kvstore.base.errors import Conflict, Invalid, NotFound
-from kvstore.base.policy_document import FIXED_SETTINGS, KIND_DEFAULTS, CredentialEntry, GrantEntry, TenantEntry
+from kvstore.base.policy_document import (
+    ETCD_LIMITS,
+    FIXED_SETTINGS,
+    KIND_DEFAULTS,
+    ONLY_ETCD,
+    CredentialEntry,
+    GrantEntry,
+    TenantEntry,
+)
 from kvstore.meta.policy import Credential, Grant, Policy, Tenant
 
 NO_CREDENTIAL = "there is no credential with that name"  # not quoted: a caller may pass the token by mistake
@@ -84,11 +92,15 @@ def rotate(
 
 
 def settings_of(tenant: Tenant | TenantEntry) -> dict[str, Any]:
-    return {field: getattr(tenant, field) for field in TenantEntry.__struct_fields__ if field != "keyspace"}
+    """Those that a keyspace of its kind has."""
+    absent = ("keyspace",) if tenant.kind == "etcd" else ("keyspace", *ETCD_LIMITS)
+    return {field: getattr(tenant, field) for field in TenantEntry.__struct_fields__ if field not in absent}
 
 
 def with_settings(name: str, old: Tenant, changes: Mapping[str, int | str]) -> Tenant:
     """Validates what a peer sent: one undecodable record would make the whole policy unreadable."""
+    if changes.get("kind", old.kind) != "etcd" and changes.keys() & ETCD_LIMITS:
+        raise Invalid(f"{name} is a standard keyspace; {ONLY_ETCD}")
     try:
         entry = msgspec.convert({**settings_of(old), **changes, "keyspace": name}, TenantEntry)
     except msgspec.ValidationError as error:

@@ -32,6 +32,7 @@ from kvstore.base.errors import (
     Unavailable,
 )
 from kvstore.base.ids import META_SHARD, SYSTEM_KEYSPACE
+from kvstore.base.limits import ETCD_REQUEST_BYTES_MAX
 from kvstore.base.shards import Route, ShardDescriptor, uncovered
 from kvstore.base.time_corrections import Corrections
 from kvstore.base.versions import Feature
@@ -74,7 +75,7 @@ class ShardRouter:
     def __init__(self, host: HostDriver, environment: Environment, shard_map: ShardMap, forwarder: Forwarder) -> None:
         self._host = host
         self.environment = environment
-        self._limits = environment.config.limits.for_keyspace(etcd=True)  # the front ends check each keyspace's own
+        self._limits = environment.config.limits.raised_to(ETCD_REQUEST_BYTES_MAX)  # front ends check a keyspace's own
         self._map = shard_map
         self.forwarder = forwarder
         forwarder.leader_of = self._leader_address

@@ -63,8 +63,8 @@ class DataService(Protocol):
     def may_back_up(self, shard: int) -> bool:
         """Raises KVError."""
 
-    def is_etcd(self, keyspace: str) -> bool:
-        """Whether this node knows the name as that of an etcd keyspace."""
+    def max_request_bytes(self, keyspace: str) -> int:
+        """That setting, or 0 unless this node knows the name as that of an etcd keyspace."""
 
     def slices(self, keyspace: str) -> Slices:
         """Paces a long job that a front end does for the keyspace, such as parsing or encoding."""

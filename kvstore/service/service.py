@@ -22,7 +22,7 @@ from kvstore.base.errors import (
     Timeout,
     Unavailable,
 )
-from kvstore.base.limits import DEADLINE_MS_DEFAULT, FRAME_COST_MAX, Limits
+from kvstore.base.limits import DEADLINE_MS_DEFAULT, ETCD_REQUEST_BYTES_MAX, FRAME_COST_MAX, Limits
 from kvstore.base.long_work import LongWork, Slices
 from kvstore.base.shards import Route
 from kvstore.base.time_corrections import Corrections
@@ -108,8 +108,8 @@ class Service:
         found = self._router.route_of(shard) if replica is None or replica.state is None else replica.state.descriptor
         return self._gate.authorizer.may_back_up(self._caller, None if found is None else found.keyspace)
 
-    def is_etcd(self, keyspace: str) -> bool:
-        return self._gate.tenants.is_etcd(self._router.keyspaces.numbers().get(keyspace, 0))
+    def max_request_bytes(self, keyspace: str) -> int:
+        return self._gate.tenants.max_request_bytes(self._router.keyspaces.numbers().get(keyspace, 0))
 
     @property
     def long_work(self) -> LongWork:
@@ -123,7 +123,10 @@ class Service:
             self._router.environment.metrics.keyspace_shed[number] += cost
 
     def _limits_of(self, keyspace: int) -> Limits:
-        return self._limits.for_keyspace(etcd=self._gate.tenants.is_etcd(keyspace))
+        """A peer has checked an etcd keyspace's own limit. Its policy may be newer, or it may forward a restore."""
+        if not (size := self._gate.tenants.max_request_bytes(keyspace)):
+            return self._limits
+        return self._limits.raised_to(ETCD_REQUEST_BYTES_MAX if self._caller.peer else size)
 
     # -- admission -------------------------------------------------------------------------------------------------
 

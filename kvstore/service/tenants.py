@@ -128,6 +128,13 @@ class Tenants:
         policy = self._policy.current
         return policy is not None and (tenant := policy.tenants.get(keyspace)) is not None and tenant.etcd
 
+    def max_request_bytes(self, keyspace: int) -> int:
+        """0 for a standard keyspace."""
+        policy = self._policy.current
+        if policy is None or (tenant := policy.tenants.get(keyspace)) is None or not tenant.etcd:
+            return 0
+        return tenant.max_request_bytes
+
     def shed(self, keyspace: int) -> None:
         """Raise RateLimited if `admit` would for one operation, without charging anything."""
         policy = self._policy.current

@@ -8,7 +8,7 @@ import aiohttp
 import pytest
 
 from kvstore.base.errors import Conflict, TooLarge
-from kvstore.base.limits import ETCD_VALUE_BYTES_MAX, GIB, MIB
+from kvstore.base.limits import ETCD_REQUEST_BYTES_DEFAULT, GIB, MIB
 from kvstore.base.policy_document import HISTORY_UNLIMITED, TenantEntry
 from kvstore.meta.policy import Policy, Tenant
 from kvstore.meta.policy_edits import new_tenant, set_limits
@@ -16,7 +16,7 @@ from kvstore.placement.reports import report_shard
 from kvstore.testing.local_cluster import ThreadedCluster
 from tests.cli.conftest import Kvctl
 
-LARGEST = b"\x01" * ETCD_VALUE_BYTES_MAX  # JSON escapes every byte
+LARGEST = b"\x01" * ETCD_REQUEST_BYTES_DEFAULT  # JSON escapes every byte
 
 
 @pytest.fixture(scope="module")
@@ -69,7 +69,7 @@ def test_the_shard_keeps_its_kind_under_an_outdated_policy(cluster, ctl, monkeyp
     assert not cluster._call(report(cluster.leader(route.id))).splittable
 
 
-@pytest.mark.parametrize(("keyspace", "limit"), [("shared", ETCD_VALUE_BYTES_MAX), ("default", MIB)])
+@pytest.mark.parametrize(("keyspace", "limit"), [("shared", ETCD_REQUEST_BYTES_DEFAULT), ("default", MIB)])
 async def test_value_limit(cluster, keyspace, limit):
     async with aiohttp.ClientSession() as http, cluster.client(keyspace=keyspace, timeout=30) as kv:
         for size, status in ((limit, 200), (limit + 1, 413)):

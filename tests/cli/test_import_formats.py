@@ -86,7 +86,7 @@ def test_documents_may_be_split_anywhere(monkeypatch: pytest.MonkeyPatch) -> Non
 
 
 def test_a_single_line_dump_exceeds_the_record_limit_and_resumes_from_its_start() -> None:
-    pairs = [(b"\xff%d" % number, bytes(700_000)) for number in range(12)]
+    pairs = [(b"\xff%d" % number, bytes(1_300_000)) for number in range(12)]
     dump = lines([{"header": {}, "kvs": [{"key": b64(key), "value": b64(value)} for key, value in pairs]}]).encode()
     assert len(dump) > RECORD_CHARS_MAX
     chunks = list(Reader(io.BytesIO(dump), "f", 1, False).chunks())

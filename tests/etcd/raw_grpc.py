@@ -8,6 +8,7 @@ import ngh2
 import pytest
 
 from kvstore.api.etcd import messages as pb
+from kvstore.api.etcd.request_limits import DEFAULT_LIMITS
 from kvstore.api.etcd.rpc import Method, RpcError, Status
 from kvstore.api.etcd.traffic import MethodCounts
 from kvstore.api.etcd.transport import grpc_wire as wire
@@ -46,7 +47,11 @@ class Server:
         methods |= {path: Method(path, (), pb.PutRequest, streaming=one) for path, one in streaming.items()}
         work, self.shed = LongWork(), []
         self.call = call = SimpleNamespace(
-            keyspace="etcd", slices=lambda: work.slices(1), shed=lambda: self.shed.append(1), counts=MethodCounts()
+            keyspace="etcd",
+            slices=lambda: work.slices(1),
+            shed=lambda: self.shed.append(1),
+            counts=MethodCounts(),
+            limits=DEFAULT_LIMITS,
         )
         endpoint = SimpleNamespace(methods=methods, call=lambda *_, **__: call)
         self.grpc = GrpcServer(endpoint, self.metrics, self.fatal.append)

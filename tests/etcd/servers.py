@@ -53,7 +53,7 @@ class EtcdCluster(ThreadedCluster):
 
 
 @contextlib.contextmanager
-def run_etcd(folder):
+def run_etcd(folder, *flags):
     """Run one etcd member in `folder`, and yield its HOST:PORT."""
     address, peer = free_address(), f"http://{free_address()}"
     command = (
@@ -63,7 +63,7 @@ def run_etcd(folder):
     environment = {"PATH": os.environ["PATH"]}
     with (folder / "log").open("wb") as log:
         process = subprocess.Popen(
-            command.split(), cwd=folder, env=environment, stdout=log, stderr=log, preexec_fn=tie_to_parent()
+            [*command.split(), *flags], cwd=folder, env=environment, stdout=log, stderr=log, preexec_fn=tie_to_parent()
         )
     try:
         wait_serving(address)

@@ -14,7 +14,6 @@ import pytest
 from click.testing import CliRunner
 
 from kvstore.api.etcd import messages as pb
-from kvstore.api.etcd.transport.gateway import BODY_BYTES_MAX
 from kvstore.api.etcd.transport.gateway_stream import JsonStream
 from kvstore.api.etcd.unsupported import REPLACEMENTS
 from kvstore.base.pool import Pool
@@ -123,7 +122,7 @@ def test_bodies_are_bounded(address, key):
     assert fetch(address, "/v3/kv/put", {"key": key, "value": value})[0] == 200
     assert fetch(address, "/v3/kv/deleterange", {"key": key, "prev_kv": True})[1]["prev_kvs"][0]["value"] == value
     text = "etcdserver: request is too large"
-    for route, size in (("kv/put", BODY_BYTES_MAX + 1), ("auth/authenticate", 70_000)):
+    for route, size in (("kv/put", (3 << 20) + 1), ("auth/authenticate", 70_000)):
         refusal = fetch(address, f"/v3/{route}", "", {"Content-Length": size})
         assert refusal == (400, {"error": text, "message": text, "code": 3})
     error = {"grpc_code": 3, "http_code": 400, "message": text, "http_status": "Bad Request"}

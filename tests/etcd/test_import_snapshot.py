@@ -192,7 +192,7 @@ def test_limits_are_checked_first_and_can_be_skipped(cluster, ctl, saved, monkey
         ("LONG_KEY_BYTES_MAX", 4_095, "has 4,096 bytes"),
         ("LEASE_KEYS_MAX", 0, "key k/50 is on lease"),
         ("SHARD_LEASES_MAX", 2, "the number of leases is 3"),
-        ("ETCD_VALUE_BYTES_MAX", 19_999, "a value of 20,000 bytes"),
+        ("ETCD_REQUEST_BYTES_MAX", 19_999, "a value of 20,000 bytes"),
     ):
         monkeypatch.undo()
         monkeypatch.setattr(etcd_file, name, limit)

@@ -11,6 +11,7 @@ import pytest
 from kvstore.api.etcd import errors
 from kvstore.api.etcd import messages as pb
 from kvstore.api.etcd.composed import field_tag, varint
+from kvstore.api.etcd.request_limits import DEFAULT_LIMITS
 from kvstore.api.etcd.rpc import Status
 from kvstore.api.etcd.transport import http2
 from kvstore.api.etcd.transport.authority import PREFACE
@@ -150,7 +151,7 @@ def test_a_deep_request_is_parsed_like_a_shallow_one():
     compare = pb.TxnRequest(compare=[{"key": b"k", "version": 3}]).SerializeToString()
     unknown = b"\x7b\x12\x01\xff\x7c\x7d1234"  # a group with a field like `success`, and a fixed number
     known = compare + nested(60, failure=[{"request_put": {"key": b"k", "value": b"v"}}])
-    steps = decode(pb.TxnRequest, encode(unknown + known), b"identity")
+    steps = decode(pb.TxnRequest, encode(unknown + known), b"identity", DEFAULT_LIMITS.message_bytes)
     with pytest.raises(StopIteration) as finished:
         while True:
             next(steps)

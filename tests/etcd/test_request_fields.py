@@ -10,14 +10,17 @@ from google.protobuf.message import DecodeError
 
 from kvstore.api.etcd import errors, kv_requests
 from kvstore.api.etcd import messages as pb
-from kvstore.api.etcd.request_fields import FIELDS_MAX, FIELDS_PER_STEP, MESSAGES_MAX, count_fields
+from kvstore.api.etcd.request_fields import FIELDS_MAX, FIELDS_PER_STEP, MESSAGES_MAX, TXN_STEPS_MAX, count_fields
+from kvstore.api.etcd.request_limits import DEFAULT_LIMITS, RequestLimits
 from kvstore.api.etcd.rpc import RpcError, Status
 from kvstore.api.etcd.transport import gateway_json, http2
 from kvstore.api.etcd.transport import grpc_wire as wire
-from kvstore.base.limits import KIB, MIB
+from kvstore.base.limits import ETCD_TXN_OPERATIONS_MAX, KIB, MIB
 from kvstore.base.long_work import finish
 from tests.etcd.random_messages import KINDS, decode, random_message
 from tests.etcd.raw_grpc import Client, compressed, message, server  # noqa: F401
+
+BYTES_MAX = DEFAULT_LIMITS.message_bytes
 
 
 def nested(tag, data):
@@ -68,17 +71,17 @@ def test_a_request_with_too_many_fields_is_refused_in_small_steps(kind, data, er
     for frame in (wire.encode(data), compressed(gzip.compress(data))):
         steps = 0
         with pytest.raises(RpcError, match=error.message):
-            for _ in wire.decode(kind, frame, b"gzip"):
+            for _ in wire.decode(kind, frame, b"gzip", BYTES_MAX):
                 steps += 1
         assert steps <= len(data) // wire.STEP_BYTES + 2 + FIELDS_MAX // FIELDS_PER_STEP
-    assert wire.decode_cheap(kind, frame, b"gzip") is None
+    assert wire.decode_cheap(kind, frame, b"gzip", BYTES_MAX) is None
 
 
 def test_the_largest_transaction_passes_both_decoders():
     read = {field.name: b"k" if field.type == field.TYPE_BYTES else 1 for field in pb.RangeRequest.DESCRIPTOR.fields}
-    request = pb.TxnRequest(success=[{"request_txn": {"success": [{"request_range": read}] * 63}}] * 32)
-    assert len(kv_requests.to_txn(request).then) * 64 == kv_requests.TXN_STEPS_MAX
-    assert finish(wire.decode(pb.TxnRequest, wire.encode(request), b""))[0] == request
+    request = pb.TxnRequest(success=[{"request_txn": {"success": [{"request_range": read}] * 63}}] * 48)
+    assert len(finish(kv_requests.to_txn(request, RequestLimits(ETCD_TXN_OPERATIONS_MAX))).then) * 64 == TXN_STEPS_MAX
+    assert finish(wire.decode(pb.TxnRequest, wire.encode(request), b"", BYTES_MAX))[0] == request
     assert decode(pb.TxnRequest, b"".join(gateway_json.encode(request))) == request
     with pytest.raises(RpcError, match="too many operations"):
         decode(pb.TxnRequest, b'{"compare":[%b{}]}' % (b"{}," * MESSAGES_MAX))
@@ -89,10 +92,10 @@ def test_decompression_in_steps_agrees_with_zlib():
     for size in (0, 1, wire.STEP_BYTES - 4, wire.STEP_BYTES - 3, 5 * wire.STEP_BYTES):
         for request in (pb.PutRequest(value=bytes(size)), pb.PutRequest(value=rng.randbytes(size))):
             data = zlib.compress(request.SerializeToString())
-            assert finish(wire.decode(pb.PutRequest, compressed(data), b"deflate"))[0] == request
+            assert finish(wire.decode(pb.PutRequest, compressed(data), b"deflate", BYTES_MAX))[0] == request
             for damaged in (data[:-1], data + b"\0", data + bytes(wire.STEP_BYTES), data[: len(data) // 2]):
                 with pytest.raises(RpcError, match="cannot decompress"):
-                    finish(wire.decode(pb.PutRequest, compressed(damaged), b"deflate"))
+                    finish(wire.decode(pb.PutRequest, compressed(damaged), b"deflate", BYTES_MAX))
 
 
 @pytest.mark.parametrize("path", ["/echo", "/chat"])

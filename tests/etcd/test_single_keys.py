@@ -83,10 +83,10 @@ def test_short_transactions_get_the_responses_of_the_general_code(monkeypatch):
         return seen
 
     taken, translate = [], kv_requests.to_short_txn
-    monkeypatch.setattr(kv_requests, "to_short_txn", lambda one: taken.append(translate(one)) or taken[-1])
+    monkeypatch.setattr(kv_requests, "to_short_txn", lambda *given: taken.append(translate(*given)) or taken[-1])
     direct = responses()
     assert sum(map(bool, taken)) > 150
-    monkeypatch.setattr(kv_requests, "to_short_txn", lambda _: None)
+    monkeypatch.setattr(kv_requests, "to_short_txn", lambda *_: None)
     assert direct == responses()
 
 

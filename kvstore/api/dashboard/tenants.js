@@ -19,9 +19,11 @@ function tenantState(row) {
 function tenantRow(row) {
   const [level, state] = tenantState(row);
   const cell = (label, text) => el("td", { class: "n", "data-label": label }, text);
+  const etcdLimits = row.max_txn_ops &&
+    `Up to ${count(row.max_txn_ops)} operations per transaction, and ${bytes(row.max_request_bytes)} per request`;
   return el("tr", {},
     el("td", { "data-label": "Keyspace" }, el("span", { class: "key", title: row.name }, row.name)),
-    el("td", { "data-label": "Kind" }, row.kind),
+    el("td", { "data-label": "Kind", title: etcdLimits }, row.kind),
     el("td", { "data-label": "State" }, el("span", { class: `pill ${level}` }, state)),
     cell("Used", bytes(row.used_bytes)), cell("Quota", bytes(row.quota_bytes || null)),
     cell("Operations/s", count(row.operations_per_second)), cell("Rate limit", count(row.rate_limit || null)),

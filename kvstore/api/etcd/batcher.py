@@ -23,7 +23,7 @@ from typing import Any
 
 import msgspec
 
-from kvstore.api.etcd.errors import rpc_error
+from kvstore.api.etcd.errors import TOO_LARGE, rpc_error
 from kvstore.api.etcd.rpc import Call, Receiver, RpcError, Status
 from kvstore.base import errors
 from kvstore.base.errors import KVError, Overloaded, Timeout, Unavailable
@@ -34,6 +34,7 @@ from kvstore.base.limits import (
     FRAME_OPERATIONS_MAX,
     KIB,
     MIB,
+    REQUEST_BYTES_MAX,
     SESSION_BYTES,
     SMALL_BYTES,
 )
@@ -49,6 +50,8 @@ from kvstore.wire.stream import Refused, Results
 REQUEST_OVERHEAD_BYTES = 4 * KIB  # charged per request, so that the byte limits also bound their number
 BATCH_BYTES_MAX = 1 * MIB  # a larger request is sent alone
 BATCH_COST_MAX = ENTRY_OPERATIONS_MAX  # so is a more costly one
+OPERATION_BYTES_MAX = REQUEST_BYTES_MAX - 4 * KIB
+"""What any node can forward to the leader. A get or delete has its key twice, so it can outgrow its request."""
 IDLE_SESSIONS_MAX = 256
 LEADER_WAIT_MS = 500  # how long a serializable read waits for the leader
 RETRY_SECONDS = 0.02
@@ -182,7 +185,13 @@ class Batcher:
         call, mode = request.call, request.mode
         keyspace, caller = call.keyspace, call.caller
         renews = type(request.operation) in traits.RENEWALS
-        lane = RENEWAL if renews else SMALL if size <= SMALL_BYTES else BULK
+        if size <= SMALL_BYTES:
+            lane = RENEWAL if renews else SMALL
+        elif size <= OPERATION_BYTES_MAX:
+            lane = BULK
+        else:
+            request.receiver.set_exception(TOO_LARGE())
+            return
         size += REQUEST_OVERHEAD_BYTES
         if (pool := self.memory.requests.admit(keyspace, size, lane)) is None:
             call.shed(cost)

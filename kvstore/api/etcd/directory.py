@@ -6,9 +6,11 @@ import hashlib
 
 from kvstore.api.etcd import errors
 from kvstore.api.etcd import messages as pb
+from kvstore.api.etcd.request_limits import RequestLimits
 from kvstore.api.etcd.rpc import Message, RpcError, Status
 from kvstore.api.etcd.traffic import NodeTraffic, Traffic
 from kvstore.base.errors import Forbidden
+from kvstore.meta.policy import Tenant
 from kvstore.meta.policy_cache import PolicyCache
 from kvstore.service.authenticator import NO_GRANT
 from kvstore.service.availability import Availability
@@ -26,11 +28,19 @@ def _identifier(*parts: object) -> int:
 
 class Keyspace:
     def __init__(
-        self, availability: Availability, name: str, number: int, cluster_id: int, member_id: int, traffic: Traffic
+        self,
+        availability: Availability,
+        name: str,
+        number: int,
+        cluster_id: int,
+        member_id: int,
+        traffic: Traffic,
+        limits: RequestLimits,
     ) -> None:
         self.name = name
         self.number = number  # 0 if it does not exist
         self.traffic = traffic
+        self.limits = limits
         self._availability = availability
         self._cluster_id = cluster_id
         self._member_id = member_id
@@ -63,7 +73,7 @@ class Directory:
         self._cluster = cluster
         self._node = node
         self._keyspaces: dict[str, Keyspace] = {}
-        policy.listeners.append(self._keyspaces.clear)  # drops deleted keyspaces
+        policy.listeners.append(self._keyspaces.clear)  # drops deleted keyspaces and outdated limits
 
     def member_id(self, node: str) -> int:
         return _identifier("member", self._cluster, node)
@@ -75,8 +85,11 @@ class Directory:
         if found is None or found.number != number:
             cluster_id = _identifier("keyspace", self._cluster, number)
             traffic = self._traffic.of(number, self._availability.keyspaces.numbers().values())
+            policy = self._policy.current
+            tenant = Tenant() if policy is None else policy.tenants.get(number, Tenant())
+            limits = RequestLimits(tenant.max_txn_ops, tenant.max_request_bytes)
             found = self._keyspaces[name] = Keyspace(
-                self._availability, name, number, cluster_id, self.member_id(self._node), traffic
+                self._availability, name, number, cluster_id, self.member_id(self._node), traffic, limits
             )
         return found
 

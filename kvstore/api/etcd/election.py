@@ -8,6 +8,7 @@ from functools import partial
 from kvstore.api.etcd import errors
 from kvstore.api.etcd import messages as pb
 from kvstore.api.etcd.batcher import Batcher
+from kvstore.api.etcd.kv_requests import check_size
 from kvstore.api.etcd.lease import grant_new
 from kvstore.api.etcd.lock import DEFAULT_TTL_SECONDS, LockQueue, Ticket, pause_or_raise, unary, undo
 from kvstore.api.etcd.ordering import add_to
@@ -36,6 +37,7 @@ def methods(batcher: Batcher) -> list[Method]:
 
 
 async def _campaign(batcher: Batcher, call: Call, request: Message) -> Message:
+    check_size(call, request.ByteSize())
     ticket, revision = await LockQueue(batcher, call, request.name).acquire(request.lease, request.value)
     leader = pb.LeaderKey(name=request.name, key=ticket.key, rev=ticket.create_revision, lease=ticket.lease)
     return pb.CampaignResponse(header=call.header(revision), leader=leader)
@@ -51,6 +53,7 @@ def _ticket(request: Message) -> Ticket:
 
 async def _proclaim(batcher: Batcher, call: Call, request: Message) -> Message:
     ticket = _ticket(request)
+    check_size(call, request.ByteSize())
     lease = ticket.lease or await grant_new(batcher, call, DEFAULT_TTL_SECONDS)
     try:
         done = await batcher.write(call, NestedTxn(0, [ticket.exists()], [Update(ticket.key, request.value, lease)]))

@@ -103,6 +103,7 @@ class Endpoint:
             counts,
             keyspace.origin,
             (self._authenticator.policy.current, keyspace.number) if identified else None,
+            keyspace.limits,
         )
 
     def repeat(self, call: Call) -> bool:

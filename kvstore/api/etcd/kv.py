@@ -113,7 +113,7 @@ class _KvService:
 
     def delete_range(self, call: Call, request: Message) -> Awaitable[Message]:
         remove = kv_requests.to_remove(request)
-        kv_requests.check_size(request.ByteSize())
+        kv_requests.check_size(call, request.ByteSize())
         if remove.previous and request.range_end:
             return self._delete_and_list(call, remove)
         call = deletes.patient(call) if request.range_end else call
@@ -138,10 +138,10 @@ class _KvService:
         return _started(self._single.txn, call, request) or self._any_txn(call, request)
 
     async def _any_txn(self, call: Call, request: Message) -> Message:
-        txn = kv_requests.to_txn(request)
+        txn = await call.slices().run(kv_requests.to_txn(request, call.limits))
         kinds = set(map(type, steps_of(txn)))
         if Update in kinds or Remove in kinds:
-            kv_requests.check_size(request.ByteSize())
+            kv_requests.check_size(call, request.ByteSize())
             if Remove in kinds and deletes.ranges_deleted(txn):
                 done, previous = await deletes.write(self._batcher, self._ranges, call, txn)
                 return await self._txn_response(call, request, txn, done, previous=previous)

@@ -9,14 +9,12 @@ from typing import Literal
 from kvstore.api.etcd import errors
 from kvstore.api.etcd import messages as pb
 from kvstore.api.etcd.convert import key_range
-from kvstore.api.etcd.rpc import Message, RpcError, Status
-from kvstore.base.limits import KIB
+from kvstore.api.etcd.request_limits import RequestLimits
+from kvstore.api.etcd.rpc import Call, Message, RpcError, Status
+from kvstore.base.long_work import Steps
 from kvstore.operations import Compare
 from kvstore.operations.etcd import CompareRange, NestedTxn, Range, Remove, SortTarget, Update
 
-WRITE_BYTES_MAX = 1_536 * KIB - 17  # etcd's limit includes the header of its log entry
-BRANCH_OPERATIONS_MAX = 128
-TXN_STEPS_MAX = 2_048  # comparisons and operations at all depths
 SHORT_COMPARISONS_MAX = 4
 
 _CompareTarget = Literal["version", "create_revision", "mod_revision", "value", "lease"]
@@ -29,8 +27,8 @@ _OPERATORS: tuple[Literal["==", ">", "<", "!="], ...] = ("==", ">", "<", "!=")
 Step = Range | Update | Remove | NestedTxn
 
 
-def check_size(size: int) -> None:
-    if size > WRITE_BYTES_MAX:
+def check_size(call: Call, size: int) -> None:
+    if size > call.limits.write_bytes:
         raise errors.TOO_LARGE()
 
 
@@ -87,19 +85,24 @@ def to_remove(request: Message) -> Remove:
     return Remove(*key_range(request.key, request.range_end), request.prev_kv)
 
 
-def to_txn(request: Message) -> NestedTxn:
-    txn = _TxnTranslator().translate(request, BRANCH_OPERATIONS_MAX)
-    _check_duplicates(txn.then)
-    _check_duplicates(txn.otherwise)
+def to_txn(request: Message, limits: RequestLimits) -> Steps[NestedTxn]:
+    txn = _TxnTranslator(limits.txn_steps).translate(request, limits.txn_operations)
+    yield from _check_duplicates(txn.then)
+    yield from _check_duplicates(txn.otherwise)
     return txn
 
 
-def to_short_txn(request: Message) -> NestedTxn | None:
+def to_short_txn(request: Message, limits: RequestLimits) -> NestedTxn | None:
     """The result of `to_txn` if the transaction names only single keys at the current revision, writes one of them if
     its few comparisons hold, and otherwise has at most one operation."""
     compare, success, failure = request.compare, request.success, request.failure
     comparisons, alternatives = len(compare), len(failure)
-    if comparisons > SHORT_COMPARISONS_MAX or len(success) != 1 or alternatives > 1:
+    if (
+        comparisons > SHORT_COMPARISONS_MAX
+        or comparisons > limits.txn_operations
+        or len(success) != 1
+        or alternatives > 1
+    ):
         return None
     conditions = []
     for at in range(comparisons):  # iterating over a repeated field ends with a slow IndexError
@@ -127,16 +130,16 @@ def _single_key_step(request: Message) -> Step | None:
 
 
 class _TxnTranslator:
-    def __init__(self) -> None:
-        self._steps = 0
+    def __init__(self, steps_max: int) -> None:
+        self._steps_left = steps_max
 
     def translate(self, request: Message, allowed: int) -> NestedTxn:
         """A transaction's longest list counts against the lists of those nested in it."""
         compare, success, failure = request.compare, request.success, request.failure
         lengths = len(compare), len(success), len(failure)
         allowed -= max(lengths)
-        self._steps += sum(lengths)
-        if allowed < 0 or self._steps > TXN_STEPS_MAX:
+        self._steps_left -= sum(lengths)
+        if allowed < 0 or self._steps_left < 0:
             raise errors.TOO_MANY_OPERATIONS()
         conditions = list(map(_to_condition, compare))
         then = [self._step(one, allowed) for one in success]
@@ -169,10 +172,11 @@ def _to_condition(compare: Message) -> Compare:
     return CompareRange(start, target, operator, getattr(compare, target), end)
 
 
-def _check_duplicates(branch: Sequence[Step]) -> tuple[set[bytes], list[Remove]]:
+def _check_duplicates(branch: Sequence[Step]) -> Steps[tuple[set[bytes], list[Remove]]]:
     """Refuse a branch that may put a key twice, or put and delete it. Return all that it may put and delete.
 
-    Like etcd, this overlooks unbounded deletes, and a nested delete that follows a nested put.
+    Like etcd, this overlooks unbounded deletes, and a nested delete that follows a nested put. Each nested transaction
+    is a step, because it is compared with all the deletes before it.
     """
     written: set[bytes] = set()
     removes = [step for step in branch if isinstance(step, Remove)]
@@ -185,10 +189,11 @@ def _check_duplicates(branch: Sequence[Step]) -> tuple[set[bytes], list[Remove]]
 
     for step in branch:
         if isinstance(step, NestedTxn):
-            then_keys, then_removes = _check_duplicates(step.then)
-            other_keys, other_removes = _check_duplicates(step.otherwise)
+            then_keys, then_removes = yield from _check_duplicates(step.then)
+            other_keys, other_removes = yield from _check_duplicates(step.otherwise)
             claim(list(then_keys | other_keys))
             removes += then_removes + other_removes
+            yield None
     claim([step.key for step in branch if isinstance(step, Update)])
     return written, removes
 

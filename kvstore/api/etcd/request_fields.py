@@ -14,12 +14,15 @@ from typing import Any
 from google.protobuf.message import DecodeError
 
 from kvstore.api.etcd import errors
-from kvstore.api.etcd.kv_requests import BRANCH_OPERATIONS_MAX, TXN_STEPS_MAX
+from kvstore.api.etcd.request_limits import RequestLimits
 from kvstore.api.etcd.rpc import Message
+from kvstore.base.limits import ETCD_TXN_OPERATIONS_MAX
+from kvstore.operations.etcd_validation import NESTED_DEPTH_MAX
 
+TXN_STEPS_MAX = RequestLimits(ETCD_TXN_OPERATIONS_MAX).txn_steps  # in any keyspace
 MESSAGES_MAX = 2 * TXN_STEPS_MAX  # nested in one request; an operation is a message within a RequestOp
 FIELDS_MAX = 16 * TXN_STEPS_MAX  # a range in a transaction has up to 15
-DEPTH_MAX = 2 * BRANCH_OPERATIONS_MAX  # only a Txn nests, and each level counts as an operation and is two messages
+DEPTH_MAX = 2 * NESTED_DEPTH_MAX - 2  # only a Txn nests, and each level within the outermost is two messages
 FIELDS_PER_STEP = 64  # a request with fewer is cheap enough to parse without waiting for a turn
 FIELD_BYTES = 256  # charged for the objects that one field becomes
 

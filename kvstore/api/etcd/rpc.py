@@ -7,6 +7,7 @@ from dataclasses import dataclass, field
 from enum import IntEnum
 from typing import Any, Protocol
 
+from kvstore.api.etcd.request_limits import DEFAULT_LIMITS, RequestLimits
 from kvstore.api.etcd.traffic import MethodCounts, Traffic
 from kvstore.base.long_work import Slices
 from kvstore.service.authenticator import Caller
@@ -57,6 +58,7 @@ class Call:
     counts: MethodCounts = field(default_factory=MethodCounts)  # the method's; the transport calls `finish`
     origin: bytes = b""  # a serialized ResponseHeader without its revision
     admitted: tuple[object, int] | None = None  # the policy and keyspace number, for `Endpoint.repeat`
+    limits: RequestLimits = DEFAULT_LIMITS  # the keyspace's, when the call began
 
     def slices(self) -> Slices:
         """Paces long work in the keyspace's turn."""

@@ -33,7 +33,7 @@ class SingleKeys:
 
     def put(self, call: Call, request: Message, size: int, receiver: Receiver) -> bool:
         update = kv_requests.to_update(request)
-        kv_requests.check_size(size)
+        kv_requests.check_size(call, size)
         if update.value is not None and update.lease == 0 and not update.previous:
             self._batcher.change(call, Put(0, update.key, update.value), _put_response, receiver, size, 1)
         else:
@@ -41,9 +41,9 @@ class SingleKeys:
         return True
 
     def txn(self, call: Call, request: Message, size: int, receiver: Receiver) -> bool:
-        if (txn := kv_requests.to_short_txn(request)) is None:
+        if (txn := kv_requests.to_short_txn(request, call.limits)) is None:
             return False
-        kv_requests.check_size(size)
+        kv_requests.check_size(call, size)
         self._batcher.change(call, txn, partial(_txn_response, txn), receiver, size, len(txn.conditions) + 1)
         return True
 

@@ -22,9 +22,11 @@ from kvstore.base.documents.keyspaces import (
     LIMIT,
     LIMIT_MAX,
     LONG_KEYS,
+    REQUEST_BYTES,
+    TXN_OPS,
 )
 from kvstore.base.errors import Invalid, NotFound
-from kvstore.base.limits import KIB
+from kvstore.base.limits import ETCD_REQUEST_BYTES_MAX, ETCD_REQUEST_BYTES_MIN, ETCD_TXN_OPERATIONS_MAX, KIB
 from kvstore.base.policy_document import DURATION_SECONDS_MAX, Kind
 from kvstore.service.protocol import KeyspaceActions, TenantActions
 
@@ -35,6 +37,8 @@ INTEGER_BOUNDS = {
     "rate_limit": (0, LIMIT_MAX),
     "history_seconds": (0, DURATION_SECONDS_MAX),
     "history_bytes": (1, LIMIT_MAX),
+    "max_txn_ops": (1, ETCD_TXN_OPERATIONS_MAX),
+    "max_request_bytes": (ETCD_REQUEST_BYTES_MIN, ETCD_REQUEST_BYTES_MAX),
 }
 _Integer = int | float | msgspec.UnsetType  # 3.0 is an integer in JSON
 
@@ -42,6 +46,8 @@ _Integer = int | float | msgspec.UnsetType  # 3.0 is an integer in JSON
 class _Body(msgspec.Struct, forbid_unknown_fields=True):
     history_seconds: Annotated[_Integer, HISTORY_SECONDS] = msgspec.UNSET
     history_bytes: Annotated[_Integer, HISTORY_BYTES] = msgspec.UNSET
+    max_txn_ops: Annotated[_Integer, TXN_OPS] = msgspec.UNSET
+    max_request_bytes: Annotated[_Integer, REQUEST_BYTES] = msgspec.UNSET
 
 
 class KeyspaceBody(_Body):

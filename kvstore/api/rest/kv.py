@@ -122,7 +122,7 @@ class KeyEndpoint:
         expected = expected_of(request, query)
         session = session_of(request, keyspace, self._service.time_corrections)
         call = RestCall(self._service, request, keyspace, timeout_of(request, query, self._limits))
-        bytes_max = self._limits.for_keyspace(etcd=self._service.is_etcd(keyspace)).value_bytes_max
+        bytes_max = self._limits.raised_to(self._service.max_request_bytes(keyspace)).value_bytes_max
         if "Expect" in request.headers and self._limits.value_bytes_max < (request.content_length or 0) <= bytes_max:
             await send_continue(request)
         value = await self._bodies.read(request, bytes_max, "value")

@@ -3,6 +3,7 @@
 PUT and DELETE mark the start and the end of a restore, so that part of a backup is never taken for all of it.
 
 Invariant: a key is attached only while it has its restored revision, so a repeated request changes nothing.
+Invariant: an etcd keyspace takes back any value that one can hold, because its limit may have been lowered since.
 """
 
 from __future__ import annotations
@@ -30,6 +31,7 @@ from kvstore.base.errors import (
     Timeout,
 )
 from kvstore.base.limits import (
+    ETCD_REQUEST_BYTES_MAX,
     RESTORE_RECORDS_MAX,
     Limits,
 )
@@ -70,7 +72,8 @@ class RestoreEndpoint:
         keyspace = decode_name(segment_of(request, 3), "keyspace")
         timeout_ms = timeout_of(request, query_of(request, frozenset({"timeout_ms"})), self._limits)
         body = await self._bodies.read(request, self._limits.request_bytes_max, "restore")
-        steps = _decode_restore(body, self._limits.for_keyspace(etcd=self._service.is_etcd(keyspace)))
+        is_etcd = self._service.max_request_bytes(keyspace) > 0
+        steps = _decode_restore(body, self._limits.raised_to(ETCD_REQUEST_BYTES_MAX) if is_etcd else self._limits)
         operation, lease_steps = await self._bodies.parse(request, len(body), steps, self._service.slices(keyspace))
         service = self._service.acting_for(caller_of(request))
         result = single(await service.execute(keyspace, [operation], timeout_ms=timeout_ms))

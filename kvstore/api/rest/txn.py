@@ -58,7 +58,7 @@ class TxnEndpoint:
         session, fence = session_of(request, keyspace, self._service.time_corrections), fence_in(query)
         call = RestCall(self._service, request, keyspace, timeout_of(request, query, self._limits))
         body = await self._bodies.read(request, self._limits.request_bytes_max, "transaction")
-        limits = self._limits.for_keyspace(etcd=self._service.is_etcd(keyspace))
+        limits = self._limits.raised_to(self._service.max_request_bytes(keyspace))
         steps = decode_txn(body, request.content_type, limits)
         txn = await self._bodies.parse(request, len(body), steps, self._service.slices(keyspace))
         txn.seq = session.seq
@@ -76,7 +76,7 @@ class TxnEndpoint:
         timeout_ms = timeout_of(request, query, self._limits)
         session, fence = session_of(request, keyspace, self._service.time_corrections), fence_in(query)
         body = await self._bodies.read(request, self._limits.request_bytes_max, "batch")
-        limits = self._limits.for_keyspace(etcd=self._service.is_etcd(keyspace))
+        limits = self._limits.raised_to(self._service.max_request_bytes(keyspace))
         steps = decode_batch(body, request.content_type, limits)
         operations = await self._bodies.parse(request, len(body), steps, self._service.slices(keyspace))
         call, batch = RestCall(self._service, request, keyspace, timeout_ms), Batch(session.seq, operations)

@@ -30,7 +30,7 @@ from kvstore.base.limits import (
     CLIENT_FRAMES_MAX,
     CLIENT_OUT_BYTES_MAX,
     COST_BYTES,
-    ETCD_VALUE_BYTES_MAX,
+    ETCD_REQUEST_BYTES_MAX,
     FRAME_OPERATIONS_MAX,
     ROUTES_WAIT_MS_MAX,
     SCAN_BYTES_MAX,
@@ -654,7 +654,7 @@ def array_header(count: int) -> bytes:
 
 def result_bytes(results: list[Result], limits: Limits) -> int:
     """The approximate size of the results, or 0 if they are too few to exceed the reply limit."""
-    if len(results) * (SCAN_BYTES_MAX + max(limits.value_bytes_max, ETCD_VALUE_BYTES_MAX)) <= _REPLY_BYTES_MAX:
+    if len(results) * (SCAN_BYTES_MAX + max(limits.value_bytes_max, ETCD_REQUEST_BYTES_MAX)) <= _REPLY_BYTES_MAX:
         return 0
     total = sum([len(one.value) for one in results if isinstance(one, Found)])
     for page in [one for one in results if isinstance(one, Page)]:

@@ -3,6 +3,7 @@
 from typing import Annotated, NotRequired, TypedDict, get_args
 
 from kvstore.base.documents.fields import Amount, Count, about, between, one_of, schema, since
+from kvstore.base.limits import ETCD_REQUEST_BYTES_MAX, ETCD_REQUEST_BYTES_MIN, ETCD_TXN_OPERATIONS_MAX
 from kvstore.base.policy_document import DURATION_SECONDS_MAX, Kind
 
 FACTOR_MAX = 7  # as the setting replication_factor
@@ -14,6 +15,10 @@ HISTORY_SECONDS = between(0, DURATION_SECONDS_MAX, "0 turns history off.")
 HISTORY_BYTES = between(1, LIMIT_MAX, "The most history that each shard retains.")
 KIND = about("An etcd keyspace is one shard that never splits.")
 LONG_KEYS = about("Allows keys of up to 4 KiB.")
+TXN_OPS = between(1, ETCD_TXN_OPERATIONS_MAX, "As etcd's --max-txn-ops. Only an etcd keyspace has it.")
+REQUEST_BYTES = between(
+    ETCD_REQUEST_BYTES_MIN, ETCD_REQUEST_BYTES_MAX, "As etcd's --max-request-bytes. Only an etcd keyspace has it."
+)
 
 
 class KeyspaceName(TypedDict):
@@ -31,6 +36,8 @@ class InitialSettings(TypedDict, total=False):
     history_bytes: Annotated[int, HISTORY_BYTES]
     kind: Annotated[str, one_of(get_args(Kind)), KIND]
     long_keys: Annotated[bool, LONG_KEYS]
+    max_txn_ops: Annotated[int, TXN_OPS]
+    max_request_bytes: Annotated[int, REQUEST_BYTES]
 
 
 class KeyspaceDone(KeyspaceRecord, InitialSettings):
@@ -47,6 +54,8 @@ class KeyspaceSettings(TypedDict, total=False):
     history_bytes: Annotated[int, HISTORY_BYTES, since("0.3")]
     kind: Annotated[str, one_of(get_args(Kind)), KIND, since("0.3")]
     long_keys: Annotated[bool, LONG_KEYS, since("0.3")]
+    max_txn_ops: Annotated[int, since("0.6", always=False), TXN_OPS]
+    max_request_bytes: Annotated[int, since("0.6", always=False), REQUEST_BYTES]
 
 
 class KeyspaceLimits(KeyspaceName, KeyspaceSettings):

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import math
 import re
+from collections.abc import Mapping
 from contextlib import suppress
 from fractions import Fraction
 from urllib.parse import quote
@@ -15,7 +16,8 @@ import click
 
 from kvstore.api.dashboard.keyspace_load import is_shedding, is_throttled
 from kvstore.base import documents
-from kvstore.base.policy_document import HISTORY_UNLIMITED, KIND_DEFAULTS
+from kvstore.base.limits import ETCD_REQUEST_BYTES_MAX, ETCD_TXN_OPERATIONS_MAX, MIB
+from kvstore.base.policy_document import ETCD_LIMITS, HISTORY_UNLIMITED, KIND_DEFAULTS
 from kvstore.cli.durations import parse_seconds
 from kvstore.cli.failure import CommandFailed
 from kvstore.cli.render import bytes_text, duration_text, note, print_json, print_table
@@ -67,6 +69,17 @@ async def _list_keyspaces(target: Target) -> None:
             for row in rows
         ],
     )
+    for row in filter(_has_etcd_limits, rows):
+        click.echo(f"keyspace {row['name']}: {_etcd_limits_text(row)}")
+
+
+def _has_etcd_limits(row: Mapping[str, object]) -> bool:
+    return any(row.get(name, default) != default for name, default in ETCD_LIMITS.items())
+
+
+def _etcd_limits_text(row: documents.KeyspaceSettings) -> str:
+    size = bytes_text(row["max_request_bytes"])
+    return f"up to {row['max_txn_ops']:,} operations per transaction, and {size} per request"
 
 
 def _setting_cells(row: documents.Keyspace) -> tuple[str, str, str]:
@@ -128,6 +141,18 @@ history_option = click.option(
 history_size_option = click.option(
     "--history-size", "history_bytes", metavar="SIZE", type=parse_size, help="Maximum size of each shard's history."
 )
+txn_ops_option = click.option(
+    "--max-txn-ops",
+    metavar="N",
+    type=int,
+    help=f"etcd keyspaces: operations in a transaction, up to {ETCD_TXN_OPERATIONS_MAX}; 128 by default.",
+)
+request_bytes_option = click.option(
+    "--max-request-bytes",
+    metavar="SIZE",
+    type=parse_size,
+    help=f"etcd keyspaces: size of a write, up to {ETCD_REQUEST_BYTES_MAX // MIB}MiB; 1.5MiB by default.",
+)
 
 
 def _given(**fields: int | str | None) -> dict[str, int | str]:
@@ -137,7 +162,8 @@ def _given(**fields: int | str | None) -> dict[str, int | str]:
 @keyspaces.command(
     "set",
     epilog="\b\nExamples:\n  kvctl keyspaces set orders --quota 1GiB --rate-limit 5000\n"
-    "  kvctl keyspaces set orders --history 1h --history-size 1GiB\n  kvctl keyspaces set orders --suspend",
+    "  kvctl keyspaces set orders --history 1h --history-size 1GiB\n  kvctl keyspaces set orders --suspend\n"
+    "  kvctl keyspaces set milvus --max-txn-ops 1024 --max-request-bytes 3MiB",
 )
 @click.argument("name")
 @click.option("--quota", metavar="SIZE", type=parse_size, help="Size of all keys and values, such as 1GiB; 0 = none.")
@@ -146,6 +172,8 @@ def _given(**fields: int | str | None) -> dict[str, int | str]:
 @click.option("--disarm", is_flag=True, help="End the alarms that were raised through the etcd API.")
 @history_option
 @history_size_option
+@txn_ops_option
+@request_bytes_option
 @kvctl_command
 async def set_limits(
     target: Target,
@@ -155,6 +183,8 @@ async def set_limits(
     rate_limit: int | None,
     suspend: bool | None,
     disarm: bool,
+    max_txn_ops: int | None,
+    max_request_bytes: int | None,
     **history: int | None,
 ) -> None:
     """Set a keyspace's limits or history, or suspend it.
@@ -162,10 +192,15 @@ async def set_limits(
     Limits apply to the whole cluster. Omitted ones stay as they are.
     """
     body = _given(quota_bytes=quota, rate_limit=rate_limit, suspended=suspend, disarm=disarm or None, **history)
+    body |= _given(max_txn_ops=max_txn_ops, max_request_bytes=max_request_bytes)
     if not body:
-        raise click.UsageError("give --quota, --rate-limit, --history, --history-size, --disarm, --suspend or --resume")
+        raise click.UsageError(
+            "give --quota, --rate-limit, --history, --history-size, --max-txn-ops, --max-request-bytes, --disarm, "
+            "--suspend or --resume"
+        )
     async with target.rest(seconds=CHANGE_SECONDS) as rest:
         row = await rest.change("PATCH", f"/v1/keyspaces/{quote(name, safe='')}", body, kind=documents.KeyspaceLimits)
+    _note_older_tools(body)
     if target.json:
         print_json(row)
         return
@@ -177,6 +212,13 @@ async def set_limits(
     if _given(**history):
         retained = f"{_history_text(row['history_seconds'])}, up to {bytes_text(row['history_bytes'])} per shard"
         click.echo(f"history: {retained if row['history_seconds'] else 'off'}")
+    if body.keys() & ETCD_LIMITS:
+        click.echo(f"etcd API: {_etcd_limits_text(row)}")
+
+
+def _note_older_tools(body: Mapping[str, object]) -> None:
+    if _has_etcd_limits(body):
+        note("backups, restores and the archive follower now need kvctl 0.6.0 or later")
 
 
 @keyspaces.command("end-restore", epilog="\b\nExamples:\n  kvctl keyspaces end-restore orders")
@@ -211,15 +253,17 @@ async def end_restore(target: Target, name: str) -> None:
 @click.option("--long-keys", is_flag=True, help="Allow keys of up to 4 KiB instead of 480 bytes. Cannot change later.")
 @history_option
 @history_size_option
+@txn_ops_option
+@request_bytes_option
 @kvctl_command
 async def create(
-    target: Target, name: str, replicas: int | None, kind: str | None, long_keys: bool, **history: int | None
+    target: Target, name: str, replicas: int | None, kind: str | None, long_keys: bool, **settings: int | None
 ) -> None:
     """Create a keyspace: a namespace with its own shards.
 
     A keyspace cannot be renamed. Creating an existing keyspace is not an error.
     """
-    body = _given(replication_factor=replicas, kind=kind, long_keys=long_keys or None, **history)
+    body = _given(replication_factor=replicas, kind=kind, long_keys=long_keys or None, **settings)
     async with target.rest(seconds=CHANGE_SECONDS) as rest:
         try:
             answer = await rest.change(
@@ -229,6 +273,7 @@ async def create(
             if failed.code == "CONFLICT":
                 failed.hint = "kvctl keyspaces shows its settings"
             raise
+    _note_older_tools(body)
     if target.json:
         print_json(answer)
     else:

@@ -21,7 +21,7 @@ from typing import IO
 from kvstore.backup.changes import BLOCK_BYTES, Changes, Row, blocks_of, newest
 from kvstore.backup.scratch import Scratch, ScratchFailed
 from kvstore.base.limits import (
-    ETCD_VALUE_BYTES_MAX,
+    ETCD_REQUEST_BYTES_MAX,
     LONG_KEY_BYTES_MAX,
     MIB,
     RESTORE_RECORDS_MAX,
@@ -168,8 +168,8 @@ class FileSource:
             _, _, version, size = _RECORD.unpack(record)
             if len(key) > LONG_KEY_BYTES_MAX:
                 self._reject(key, f"has {len(key):,} bytes; at most {LONG_KEY_BYTES_MAX:,} are allowed")
-            elif size > ETCD_VALUE_BYTES_MAX:
-                self._reject(key, f"has a value of {size:,} bytes; at most {ETCD_VALUE_BYTES_MAX:,} are allowed")
+            elif size > ETCD_REQUEST_BYTES_MAX:
+                self._reject(key, f"has a value of {size:,} bytes; at most {ETCD_REQUEST_BYTES_MAX:,} are allowed")
             elif version > REVISION_RESTORED_MAX:
                 self._reject(key, f"has version {version:,}; at most {REVISION_RESTORED_MAX:,} is allowed")
             elif (index := leases.find(lease) if lease else None) is None:

@@ -20,7 +20,7 @@ import click
 from kvstore.base import documents
 from kvstore.base.errors import KVError
 from kvstore.base.ids import DEFAULT_KEYSPACE_NAME
-from kvstore.base.limits import KIB, LONG_KEY_BYTES_MAX
+from kvstore.base.limits import ETCD_REQUEST_BYTES_DEFAULT, KIB, LONG_KEY_BYTES_MAX
 from kvstore.base.versions import Feature
 from kvstore.cli import failure
 from kvstore.cli.backups.restore_upload import Uploader
@@ -58,13 +58,14 @@ class Migration:
         self._start_over = f"delete the keyspace (kvctl keyspaces delete {target.keyspace}) and import again"
         self._leases: set[int] = set()  # granted by this run
         self._revision = 0
+        self._largest_bytes = 0  # of the values that this run has copied
 
     async def run(self, *, resume: bool) -> dict[str, int]:
         """Raises CommandFailed."""
         header = (await self._source.count(self._start, self._end)).header
         self._identity = hashlib.sha256(b"%d/%b" % (header.cluster_id, self._start)).hexdigest()
         self._revision = header.revision
-        if not await _keyspace_exists(self._target, required=resume):
+        if (row := await _keyspace_row(self._target, required=resume)) is None:
             async with self._target.rest(seconds=PATIENCE_SECONDS) as rest:
                 await rest.change("PUT", f"/v1/keyspaces/{quote(self._target.keyspace, safe='')}", {"kind": "etcd"})
         try:
@@ -76,7 +77,7 @@ class Migration:
             other = "use another --keyspace" if tried else "use --resume after an interruption, or another --keyspace"
             raise CommandFailed("REFUSED", failed.message, hint=other) from None
         try:
-            return await self._complete(last_key)
+            done = await self._complete(last_key)
         except KVError as error:
             raise self._stopped(failure.from_error(error, reading=True)) from None
         except CommandFailed as failed:
@@ -85,6 +86,12 @@ class Migration:
             raise self._stopped(
                 CommandFailed("INTERRUPTED", "stopped by Ctrl-C", exit_code=failure.INTERRUPTED)
             ) from None
+        if self._largest_bytes > ((row and row.get("max_request_bytes")) or ETCD_REQUEST_BYTES_DEFAULT):
+            note(
+                f"warning: a value has {self._largest_bytes:,} bytes; before clients write such values, run "
+                f"kvctl keyspaces set {self._target.keyspace} --max-request-bytes SIZE"
+            )
+        return done
 
     async def _begin(self) -> tuple[int, bytes]:
         """A file is identified by its checksum, so its interrupted import can continue without --resume."""
@@ -152,6 +159,7 @@ class Migration:
 
     async def _store(self, batch: list[SourceKey]) -> None:
         grants = await self._grants([one.lease for one in batch])
+        self._largest_bytes = max(self._largest_bytes, *[len(one.value) for one in batch])
         try:
             await self._step("copy", records=batch, grants=grants)
         except CommandFailed as failed:
@@ -204,8 +212,8 @@ def _batches(keys: list[SourceKey]) -> Iterator[list[SourceKey]]:
         yield batch
 
 
-async def _keyspace_exists(target: Target, *, required: bool) -> bool:
-    """Raises CommandFailed if it cannot take an import."""
+async def _keyspace_row(target: Target, *, required: bool) -> documents.Keyspace | None:
+    """None if it does not exist. Raises CommandFailed if it cannot take an import."""
     name = target.keyspace
     async with target.rest(seconds=PATIENCE_SECONDS) as rest:
         row = next(
@@ -216,7 +224,7 @@ async def _keyspace_exists(target: Target, *, required: bool) -> bool:
     if row is not None and row.get("kind") != "etcd":
         hint = "use another --keyspace; one that does not exist is created"
         raise CommandFailed("REFUSED", f"keyspace {name} is not an etcd keyspace", hint=hint)
-    return row is not None
+    return row
 
 
 def _with_etcd_keyspace(target: Target) -> Target:
@@ -241,7 +249,7 @@ async def import_snapshot(
     target: Target, opening: AbstractAsyncContextManager[FileSource], prefix: bytes, *, resume: bool
 ) -> None:
     target, begun = _with_etcd_keyspace(target), time.monotonic()
-    await _keyspace_exists(target, required=resume)  # checking a large file takes a while
+    await _keyspace_row(target, required=resume)  # checking a large file takes a while
     async with opening as source:
         done = await _migrate(target, source, prefix, resume=resume)
     _report(target, done | {"skipped": source.skipped}, begun)

@@ -15,7 +15,7 @@ from collections.abc import Callable, Coroutine
 from typing import Any, Protocol
 
 from kvstore.base.errors import Code, Forbidden, KVError, Locked, NotFound, Overloaded, Unavailable
-from kvstore.base.limits import BATCH_OPERATIONS_MAX, ETCD_VALUE_BYTES_MAX, REQUEST_BYTES_MAX
+from kvstore.base.limits import BATCH_OPERATIONS_MAX, ETCD_REQUEST_BYTES_MAX, REQUEST_BYTES_MAX
 from kvstore.base.shards import Route
 from kvstore.base.time_corrections import UNCORRECTED, Corrections
 from kvstore.client.connection import ConnectionLost, Connector
@@ -370,7 +370,7 @@ class Dispatcher:
         self._requeue(link)
 
     def _set_value_limit(self) -> None:
-        self.value_bytes_max = max(self._node_value_bytes_max, ETCD_VALUE_BYTES_MAX if self._may_be_etcd else 0)
+        self.value_bytes_max = max(self._node_value_bytes_max, ETCD_REQUEST_BYTES_MAX if self._may_be_etcd else 0)
 
     def on_slow(self, link: Link) -> None:
         self._requeue(link)

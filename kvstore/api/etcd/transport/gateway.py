@@ -44,7 +44,6 @@ from kvstore.base.pool import BEGUN, BULK, Hold, Pool
 logger = logging.getLogger(__name__)
 
 PREFIXES = ("/v3", "/v3beta", "/v3alpha")
-BODY_BYTES_MAX = 3 * MIB  # the largest request takes 2 MiB as base64
 PARSED_VALUE_BYTES = 256
 PARSED_BYTES_MAX = 1 * MIB  # the objects of the largest transaction, apart from its keys and values
 WHOLE_BYTES = 256 * KIB  # a longer response is written while it is encoded
@@ -151,17 +150,19 @@ class _Gateway:
 
     async def _handle(self, method: Method, call: Call, request: web.Request) -> Message:
         assert method.unary is not None
-        bytes_max = SMALL_REQUEST_BYTES_MAX if method.public else BODY_BYTES_MAX
+        bytes_max = SMALL_REQUEST_BYTES_MAX if method.public else call.limits.message_bytes * 3 // 2  # base64
         body = await self._bodies.read(request, bytes_max, "request", kept=False)
         slices, decoding = call.slices(), gateway_json.decode(method.request, body)
         if gateway_json.is_cheap(body):
             return await method.unary(call, await slices.run(decoding))
         objects = min(PARSED_BYTES_MAX, 32 * len(body), PARSED_VALUE_BYTES * sum(map(body.count, b",:[{")))
         size = 2 * len(body) + objects  # the body, its values and their objects
-        with _take(self._memory.requests, call, size, BULK, errors.TOO_MANY_REQUESTS):
+        with _take(self._memory.requests, call, size, BULK, errors.TOO_MANY_REQUESTS) as hold:
             async with self._decoding.setdefault("" if method.public else call.keyspace, asyncio.Lock()):
                 await slices.next()
                 message = await slices.run(decoding)
+            del body
+            hold.resize(message.ByteSize() + objects)  # or the smallest pool would have no room to forward it
             return await method.unary(call, message)
 
     async def streaming(self, method: Method, request: web.Request) -> web.StreamResponse:

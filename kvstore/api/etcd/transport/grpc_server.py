@@ -170,10 +170,11 @@ class _Rpc(Exchange):
         async with self.connection.decoding:
             slices = self.call.slices()
             await slices.next()
-            reserved = wire.MESSAGE_BYTES_MAX if frame[0] else len(frame)
+            bytes_max = self.call.limits.message_bytes
+            reserved = bytes_max if frame[0] else len(frame)
             self.hold(reserved)
             try:
-                return await slices.run(wire.decode(self.method.request, frame, self.encoding))
+                return await slices.run(wire.decode(self.method.request, frame, self.encoding, bytes_max))
             finally:
                 self.hold(-reserved)
 
@@ -213,12 +214,13 @@ class _Unary(_Rpc):
             method = self.method
             if self._buffer is None and self.received_all and method.direct is not None and self._direct(data):
                 return
-            if self._buffer is None and self.received_all and wire.frame_size(data) == len(data):
+            bytes_max = self.call.limits.message_bytes
+            if self._buffer is None and self.received_all and wire.frame_size(data, bytes_max) == len(data):
                 frame = data
             elif not (frame := self._collect(data)) or (method.direct is not None and self._direct(frame)):
                 return
             self.incomplete, self._started = False, perf_counter()
-            if (decoded := wire.decode_cheap(method.request, frame, self.encoding)) is None:
+            if (decoded := wire.decode_cheap(method.request, frame, self.encoding, bytes_max)) is None:
                 self._charge(len(frame))
                 self._run(self._handle_costly(frame))
             else:
@@ -251,7 +253,7 @@ class _Unary(_Rpc):
         self._buffer = buffer = self._buffer or bytearray()
         buffer += data
         self.hold(len(data))
-        size = wire.frame_size(buffer)
+        size = wire.frame_size(buffer, self.call.limits.message_bytes)
         if len(buffer) > size:
             raise _NOT_UNARY()
         if not self.received_all:
@@ -306,8 +308,8 @@ class _Streaming(_Rpc):
         per_turn = self._per_turn if self._last_size <= _RENEWAL_BYTES else MESSAGES_PER_TURN
         if self._turn % per_turn == 0 or self._last_size > _LARGE_BYTES:
             await asyncio.sleep(0)
-        buffer = self._buffer
-        while len(buffer) < (size := wire.frame_size(buffer)):
+        buffer, bytes_max = self._buffer, self.call.limits.message_bytes
+        while len(buffer) < (size := wire.frame_size(buffer, bytes_max)):
             if self.received_all:
                 if buffer:
                     raise _TRUNCATED()
@@ -319,7 +321,7 @@ class _Streaming(_Rpc):
         self.incomplete = False
         frame = bytes(buffer[:size])
         del buffer[:size]
-        cheap = wire.decode_cheap(self.method.request, frame, self.encoding)
+        cheap = wire.decode_cheap(self.method.request, frame, self.encoding, bytes_max)
         message, decoded = cheap or await self._decode_in_slices(frame)
         self.hold(-self._last_size - size)
         self._last_size = 0

@@ -11,9 +11,8 @@ from google.protobuf.message import DecodeError
 
 from kvstore.api.etcd.request_fields import FIELD_BYTES, containers, count_fields, parse
 from kvstore.api.etcd.rpc import Message, RpcError, Status
-from kvstore.base.limits import KIB, MIB
+from kvstore.base.limits import KIB
 
-MESSAGE_BYTES_MAX = 2 * MIB  # etcd's request limit plus its allowance for overhead
 PREFIX_BYTES = 5
 STEP_BYTES = 16 * KIB  # decompressed in one step, or parsed uncounted if the message has no nested fields
 TINY_BYTES = 256  # too few to become more than a few KiB of objects
@@ -45,13 +44,13 @@ def encode_pieces(pieces: list[bytes]) -> list[bytes]:
     return pieces if size > JOINED_BYTES else [b"".join(pieces)]
 
 
-def frame_size(data: bytes | bytearray) -> int:
+def frame_size(data: bytes | bytearray, bytes_max: int) -> int:
     """The size of the frame that starts `data`, or of a prefix if even that is incomplete. Raises RpcError."""
     if len(data) < PREFIX_BYTES:
         return PREFIX_BYTES
     size: int = _PREFIX.unpack_from(data)[1]
-    if size > MESSAGE_BYTES_MAX:
-        text = f"grpc: received message larger than max ({size} vs. {MESSAGE_BYTES_MAX})"
+    if size > bytes_max:
+        text = f"grpc: received message larger than max ({size} vs. {bytes_max})"
         raise RpcError(Status.RESOURCE_EXHAUSTED, text)
     return PREFIX_BYTES + size
 
@@ -67,7 +66,7 @@ def decode_small(kind: Message, frame: bytes) -> Message | None:
         return None
 
 
-def decode_cheap(kind: Message, frame: bytes, encoding: bytes) -> tuple[Message, int] | None:
+def decode_cheap(kind: Message, frame: bytes, encoding: bytes, bytes_max: int) -> tuple[Message, int] | None:
     """The result of `decode`, or None if that takes more than one step."""
     size = len(frame) - PREFIX_BYTES
     if not frame[0] and (size <= TINY_BYTES or (size <= STEP_BYTES and not containers(kind.DESCRIPTOR))):
@@ -76,16 +75,16 @@ def decode_cheap(kind: Message, frame: bytes, encoding: bytes) -> tuple[Message,
         except (DecodeError, UnicodeDecodeError):
             pass  # it may only be deeply nested
     try:
-        next(decode(kind, frame, encoding))
+        next(decode(kind, frame, encoding, bytes_max))
     except StopIteration as finished:
         decoded: tuple[Message, int] = finished.value
         return decoded
     return None
 
 
-def decode(kind: Message, frame: bytes, encoding: bytes) -> Generator[None, None, tuple[Message, int]]:
+def decode(kind: Message, frame: bytes, encoding: bytes, bytes_max: int) -> Generator[None, None, tuple[Message, int]]:
     """The message in a complete frame, and the memory to charge for it. Yields between steps. Raises RpcError."""
-    data = (yield from _decompress(frame, encoding)) if frame[0] else frame[PREFIX_BYTES:]
+    data = (yield from _decompress(frame, encoding, bytes_max)) if frame[0] else frame[PREFIX_BYTES:]
     try:
         fields = yield from count_fields(kind, data)
         return (yield from parse(kind, data)), len(data) + FIELD_BYTES * fields
@@ -97,7 +96,7 @@ def _malformed(error: Exception) -> RpcError:
     return RpcError(Status.INTERNAL, f"grpc: error unmarshalling request: {error}")
 
 
-def _decompress(frame: bytes, encoding: bytes) -> Generator[None, None, bytes]:
+def _decompress(frame: bytes, encoding: bytes, bytes_max: int) -> Generator[None, None, bytes]:
     if frame[0] != 1 or encoding == b"identity":
         raise RpcError(Status.INTERNAL, "grpc: the compression flag does not match grpc-encoding")
     if encoding not in ENCODINGS:
@@ -111,8 +110,8 @@ def _decompress(frame: bytes, encoding: bytes) -> Generator[None, None, bytes]:
             data += (piece := inflater.decompress(compressed, STEP_BYTES))
         except zlib.error as error:
             raise RpcError(Status.INTERNAL, f"grpc: cannot decompress the message: {error}") from None
-        if len(data) > MESSAGE_BYTES_MAX:
-            text = f"grpc: received message after decompression larger than max ({MESSAGE_BYTES_MAX})"
+        if len(data) > bytes_max:
+            text = f"grpc: received message after decompression larger than max ({bytes_max})"
             raise RpcError(Status.RESOURCE_EXHAUSTED, text)
         if inflater.eof or not (compressed or piece):
             break
