@@ -139,7 +139,8 @@ PURE_PLACEMENT = (
 
 
 def test_scheduling_is_pure() -> None:
-    base = {f"kvstore.base.{module}" for module in ("errors", "health", "ids", "limits", "shards", "documents")}
+    names = ("disk_space", "errors", "health", "ids", "limits", "shards", "documents")
+    base = {f"kvstore.base.{module}" for module in names}
     paths = [path for path in _modules() if _name(path).startswith(PURE_PLACEMENT)]
     assert paths
     for path in paths:

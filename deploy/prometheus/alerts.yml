@@ -128,12 +128,14 @@ groups:
           runbook: docs/alerts.md#kvstorefsyncslow
 
       - alert: KvstoreDiskNearlyFull
-        expr: kvstore_disk_bytes{kind="free"} / ignoring (kind) kvstore_disk_bytes{kind="size"} < 0.15
+        expr: >
+          kvstore_disk_bytes{kind="free"} < ignoring (kind)
+          (kvstore_disk_bytes{kind="low"} or ignoring (kind) kvstore_disk_bytes{kind="size"} * 0.15)
         for: 5m
         labels: {severity: warn}
         annotations:
-          summary: "{{ $labels.instance }} has {{ $value | humanizePercentage }} free disk space"
-          description: "Below 5% (or 1 GiB), the node rejects writes and transfers its leaderships."
+          summary: "{{ $labels.instance }} has {{ $value | humanize1024 }}B of free disk space"
+          description: "Below --min-free-bytes (1 GiB by default), the node rejects writes and transfers its leaderships."
           runbook: docs/alerts.md#kvstoredisknearlyfull
 
       - alert: KvstoreDiskFull

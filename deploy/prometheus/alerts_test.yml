@@ -218,6 +218,10 @@ tests:
       - {series: 'kvstore_disk_bytes{job="kvstore",instance="n1",kind="free"}', values: "20-0.2x90"}
       - {series: 'kvstore_disk_bytes{job="kvstore",instance="n1",kind="size"}', values: "100x90"}
       - {series: 'kvstore_disk_full{job="kvstore",instance="n1"}', values: "0x75 1x15"}
+      # Other programs use most of this one.
+      - {series: 'kvstore_disk_bytes{job="kvstore",instance="n2",kind="free"}', values: "90x90"}
+      - {series: 'kvstore_disk_bytes{job="kvstore",instance="n2",kind="size"}', values: "2000x90"}
+      - {series: 'kvstore_disk_bytes{job="kvstore",instance="n2",kind="low"}', values: "15x90"}
     promql_expr_test:
       - expr: ALERTS{alertname=~"KvstoreDisk.*",alertstate="firing"}
         eval_time: 8m

@@ -264,6 +264,7 @@ class Observation:
             "damaged": [one.group for one in self._host.core.replicas.values() if one.healing.damaged][:LISTED_MAX],
             "not_following": self._host.following.shards_not_following(),
             "disk_full": environment.disk_full,
+            "space": environment.disk_space.describe(),
             "disk_slow": environment.health.record.is_stalled,
             "health": state_of(environment.health.record),
             "unheard": self._host.core.unheard_peers()[:PULSES_MAX],

@@ -123,6 +123,7 @@ class NodeConfig:
     allowed_origins: tuple[str, ...] = ()  # web origins that may use the API, besides the node's own
     dead_after_seconds: int = DEAD_AFTER_SECONDS  # used at bootstrap; afterwards a cluster setting
     gossip_ms: int = 1_000  # probe interval; other gossip timings derive from it
+    min_free_bytes: int | None = None  # with less free disk space, writes are refused; None = see disk_space.py
 
     def __post_init__(self) -> None:
         if not _NAME.fullmatch(self.name):
@@ -157,6 +158,8 @@ class NodeConfig:
             raise StartRefused(f"--memory must be at least {BUDGET_BYTES_MIN // MIB} MiB")
         if not 0 <= self.map_bytes < 2**63:
             raise StartRefused("--map-bytes must be 0 to 2^63 - 1")
+        if self.min_free_bytes is not None and not 0 <= self.min_free_bytes < 2**60:
+            raise StartRefused("--min-free-bytes must be 0 to 2^60 - 1")
         for origin in self.allowed_origins:
             try:
                 normalize_origin(origin)

@@ -3,6 +3,9 @@
 The node can still read and write such a file, but the next start would not find those writes. They may be the last
 copy, so the node writes the file again. It stops if a whole folder is affected, because it no longer holds the lock on
 what is there.
+
+It also releases the readers that other processes have left behind. LMDB would never again reuse a page that
+such a reader could see.
 """
 
 from __future__ import annotations
@@ -48,6 +51,8 @@ class FileWatch:
             for segment in await self._log.journaled.mend_journal():
                 restored(f"{JOURNAL_FILE}-{segment}", "was truncated while the node was running")
             for file, store in self._stores.items():
+                if released := store.release_dead_readers():
+                    logger.warning("%s: released %d readers of processes that have ended", file, released)
                 if not store.file.is_lost():
                     continue
                 self._check_folders()

@@ -12,6 +12,7 @@ from typing import Protocol
 from aiohttp import web
 
 from kvstore.admin.node_admin import NodeAdmin
+from kvstore.base.disk_space import DiskSpace, counted_bytes, floor_bytes
 from kvstore.host.defrag import Defragmenter
 from kvstore.host.driver import HostDriver
 from kvstore.host.file_watch import FileWatch
@@ -45,6 +46,11 @@ class NodeStores:
     exclude_earlier_releases: Callable[[], None] = lambda: None
     room_bytes: Callable[[], int] = lambda: sys.maxsize  # until the disk is full, as of the last `is_full`
     reserved_bytes: Callable[[], int] = lambda: 0  # for another user; not part of `space`
+
+    def measure(self, min_free_bytes: int | None) -> DiskSpace:
+        free, size = self.space()
+        own = self.log.sizes()["file_bytes"] + self.state.sizes()["file_bytes"]
+        return DiskSpace(free, size, floor_bytes(size, min_free_bytes), counted_bytes(size, own))
 
 
 class MemberStore(Protocol):

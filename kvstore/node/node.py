@@ -284,7 +284,7 @@ class Node:
         self.exits.push_async_callback(gossip.close)
         host.campaign_if_alone()
         add_host_gauges(self.metrics, host)
-        add_storage_gauges(self.metrics, stores.log, stores.state, stores.space)
+        add_storage_gauges(self.metrics, stores.log, stores.state, lambda: environment.disk_space)
         add_byte_gauges(self.metrics, host, transport, stores.log, stores.state)
         self._start_cluster_tasks(coordinator, placement_service, membership)
         self._start_disk_tasks(environment, stores, scrubber)
@@ -405,6 +405,7 @@ class Node:
 
     async def _watch_space(self, stores: NodeStores) -> None:
         while True:
+            self.host.environment.disk_space = stores.measure(self.config.min_free_bytes)
             self.host.health.on_space(full=stores.is_full())
             self.admin.backups.protect_disk(stores.room_bytes())
             await asyncio.sleep(SPACE_POLL_SECONDS)
@@ -417,7 +418,7 @@ class Node:
             self.config.data, map_bytes=self.config.map_bytes, verify=self.verifies, before_lmdb=self._guard_lmdb
         )
         self.exits.callback(directory.close)
-        watch = DiskWatch(directory, reserve_bytes=self.config.reserve_bytes)
+        watch = DiskWatch(directory, min_free_bytes=self.config.min_free_bytes, reserve_bytes=self.config.reserve_bytes)
         try:
             watch.poll()  # on a full disk the log may need the reserve's room to open at all
             log = LmdbLogStore.open_in(
@@ -440,7 +441,7 @@ class Node:
             log,
             state,
             partial(disk_space, directory.path),
-            lambda: watch.poll(state.sizes()["reclaimable_bytes"]),
+            lambda: watch.poll(state.sizes()["reclaimable_bytes"], unflushed_bytes=state.table_bytes),
             partial(Defragmenter, log=log, state=state, watch=watch),
             directory.path / "policy",
             directory.path / HEALTH,
@@ -533,6 +534,7 @@ class Node:
             trust=self._trust,
         )
         limit_stores(stores, environment.memory)
+        environment.disk_space = stores.measure(self.config.min_free_bytes)
         environment.addresses[identity.node] = NodeAddress(self.name, self.address)
         environment.disk_health = load_health(stores.health_file, self.clock.wall_ms)
         add_rewrites(environment.disk_health, stores.rewrites)

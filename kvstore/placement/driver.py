@@ -147,6 +147,8 @@ class PlacementDriver:
             "reserved_bytes": report.reserved_bytes,
             "used_bytes": _rounded(report.used_bytes - report.reserved_bytes),
             "reusable_bytes": _rounded(report.reusable_bytes),
+            "floor_bytes": report.floor_bytes,
+            "counted_bytes": report.counted_bytes and _rounded(report.counted_bytes),
             "ailments": report.ailments,
         }
         self._recovering[report.node] = report.health is not None and report.health.probation_ms > 0

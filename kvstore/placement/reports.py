@@ -18,6 +18,7 @@ from typing import Any
 
 import msgspec
 
+from kvstore.base.disk_space import DiskSpace
 from kvstore.base.errors import Invalid
 from kvstore.base.health import Ailment, HealthRecord
 from kvstore.base.shards import ShardDescriptor
@@ -66,6 +67,8 @@ class NodeReport(msgspec.Struct, array_like=True, frozen=True):
     reserved_bytes: int = 0
     """Of `capacity_bytes` and `used_bytes`: blocks that only another user may fill. Earlier releases include them in
     both, so all must, or nodes would seem to differ in size during an upgrade."""
+    floor_bytes: int | None = None  # this and the next: see base/disk_space; since 0.6.0
+    counted_bytes: int | None = None
 
     @property
     def ailments(self) -> tuple[str, ...]:
@@ -192,6 +195,7 @@ class Reporter:
         health: Callable[[], HealthRecord] = HealthRecord,
         reusable_bytes: Callable[[], int] = lambda: 0,
         reserved_bytes: Callable[[], int] = lambda: 0,
+        measured: Callable[[], DiskSpace] = DiskSpace,
     ) -> None:
         """`replicas`: the host's replicas by group id. `space` returns the disk's (free, total) bytes."""
         self._node = node
@@ -200,6 +204,7 @@ class Reporter:
         self._health = health
         self._reusable_bytes = reusable_bytes
         self._reserved_bytes = reserved_bytes
+        self._measured = measured
         self._meters: dict[int, _Meter] = {}  # of the shards that are led here
         self._full = True
 
@@ -245,6 +250,7 @@ class Reporter:
                 changed.append(report)
         given_up = tuple((group, meter.reported.term) for group, meter in before.items() if meter.reported is not None)
         (free, total), reserved, health = self._space(), self._reserved_bytes(), self._health()
+        measured = self._measured()
         return NodeReport(
             self._node,
             full,
@@ -259,6 +265,8 @@ class Reporter:
             health=health,
             reusable_bytes=self._reusable_bytes(),
             reserved_bytes=reserved,
+            floor_bytes=measured.floor_bytes,
+            counted_bytes=measured.counted_bytes or total,
         )
 
 

@@ -73,6 +73,7 @@ class PlacementService:
             health=lambda: environment.health.record,
             reusable_bytes=lambda: environment.state_store.sizes()["reclaimable_bytes"],
             reserved_bytes=reserved_bytes,
+            measured=lambda: environment.disk_space,
         )
         self._replica_gc = ReplicaCollector(host.core.replicas)
         self._changed = asyncio.Event()

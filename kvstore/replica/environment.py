@@ -20,6 +20,7 @@ from kvstore import __version__
 from kvstore.base.clock import Clock, SystemClock
 from kvstore.base.config import NodeConfig
 from kvstore.base.damage import DiskHealth
+from kvstore.base.disk_space import DiskSpace
 from kvstore.base.errors import DamagedRecord
 from kvstore.base.health import NodeHealth
 from kvstore.base.limits import MEMTABLE_COMMANDS_MAX, MIB
@@ -153,7 +154,8 @@ class Environment:
     deleted_keyspaces: set[int] = field(default_factory=set)  # only grows; see host/keyspace_purge
     health: NodeHealth = field(default_factory=NodeHealth)  # from host/health
     trust: Callable[[], Trust] = Trust  # the current one, since secrets and certificates are reloaded
-    disk_full: bool = False  # writes are refused; likewise
+    disk_full: bool = False  # writes are refused; from host/health
+    disk_space: DiskSpace = field(default_factory=DiskSpace)  # measured by the node every second
     cluster_version: ClusterVersion = field(default_factory=lambda: ClusterVersion(__version__))
     """A real node starts at the oldest version until the placement driver reports one. The default is this version."""
 

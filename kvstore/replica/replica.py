@@ -394,8 +394,10 @@ class Replica:
             if is_estimate:  # it may fit once it has been counted
                 return refusal(frame.id, Code.OVERLOADED, "the shard has too many requests for large ranges")
             return refusal(frame.id, Code.TOO_LARGE, FRAME_TOO_COSTLY)
-        if environment.disk_full and (error := traits.over_limit(operations, traits.adds_data, DiskFull())):
-            return refusal(frame.id, error.code, error.message)
+        if environment.disk_full:
+            full = DiskFull(f"the disk of {environment.config.name} is nearly full: {environment.disk_space.shortage}")
+            if error := traits.over_limit(operations, traits.adds_data, full):
+                return refusal(frame.id, error.code, error.message)
         if not self.proposals.backlog.admits(lane):
             self.proposals.backlog.count_refusal()
             return refusal(frame.id, Code.OVERLOADED, "too many writes are queued")

@@ -4,15 +4,15 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
+from kvstore.base.disk_space import DiskSpace
 from kvstore.base.metrics import Metrics
 from kvstore.storage.log.store import EnvLogStore
 from kvstore.storage.state.store import EnvStateStore
 
 
 def add_storage_gauges(
-    metrics: Metrics, log: EnvLogStore, state: EnvStateStore, space: Callable[[], tuple[int, int]]
+    metrics: Metrics, log: EnvLogStore, state: EnvStateStore, space: Callable[[], DiskSpace]
 ) -> None:
-    """`space` returns the free and total bytes of the file system."""
     metrics.add_gauge("kvstore_log_wait_seconds", lambda: {"": log.wait_seconds})
     metrics.add_gauge(
         "kvstore_storage_bytes",
@@ -25,4 +25,8 @@ def add_storage_gauges(
         "kvstore_storage_reclaimable_bytes",
         lambda: {"": sum(store.sizes()["reclaimable_bytes"] for store in (log, state))},
     )
-    metrics.add_gauge("kvstore_disk_bytes", lambda: dict(zip(("free", "size"), space(), strict=True)))
+    metrics.add_gauge("kvstore_disk_bytes", lambda: _by_kind(space()))
+
+
+def _by_kind(space: DiskSpace) -> dict[str, float]:
+    return {"free": space.free_bytes, "size": space.size_bytes, "floor": space.floor_bytes, "low": space.low_bytes}

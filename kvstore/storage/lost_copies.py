@@ -20,6 +20,7 @@ import secrets
 import time
 from pathlib import Path
 
+from kvstore.base.disk_space import counted_bytes
 from kvstore.storage.directory import LOST_PREFIX, OWN_FILES
 from kvstore.storage.disk_watch import RESERVE, disk_space
 from kvstore.storage.syscalls import sync_path
@@ -91,4 +92,4 @@ def expendable(path: Path, cluster: str, now_seconds: float) -> list[Path]:
 
 def is_crowded(path: Path) -> bool:
     free, total = disk_space(path)
-    return free < total * FREE_FRACTION_MIN
+    return free < counted_bytes(total) * FREE_FRACTION_MIN

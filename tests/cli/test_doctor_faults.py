@@ -75,7 +75,7 @@ def test_disk_clock_broken_replica_and_a_mix_of_versions(own: ThreadedCluster, m
     async def begin(cluster: LocalCluster) -> None:
         await cluster.stop("n3")
         await cluster.start("n3")
-        free["n2"] = 0.1
+        free["n2"] = 0.01
         environment = cluster.nodes["n1"].host.environment  # the node that kvctl queries
         clocks.append(environment.clock)
         environment.clock = Ahead()

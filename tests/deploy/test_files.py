@@ -93,7 +93,7 @@ def test_each_runbook_belongs_to_a_rule() -> None:
     [
         ("KvstoreClockOff", f"> {WARN.clock_ms / 1_000:g}\n"),
         ("KvstoreTimeOff", f"> {WARN.store_time_ms / 1_000:g}\n"),
-        ("KvstoreDiskNearlyFull", f"< {1 - WARN.disk_used:g}\n"),
+        ("KvstoreDiskNearlyFull", f"* {1 - WARN.disk_used:g})\n"),
         ("KvstoreLoopStall", f'_bucket{{le="{WARN.stall_ms / 1_000:g}"}}[5m]))'),
         ("KvstoreFsyncSlow", f"> {WARN.fsync_ms / 1_000:g}\n"),
     ],

@@ -63,7 +63,7 @@ class Dials:
         self.free: dict[str, float] = {}  # node -> fraction of its disk that is free
 
     def space(self, path: Path) -> tuple[int, int]:
-        total = 1 << 40
+        total = 50 << 30
         return int(total * self.free.get(path.name, 0.5)), total
 
 

@@ -20,10 +20,10 @@ async def test_a_stalled_reader_loses_its_piece_only_when_room_is_short(monkeypa
         polls += 1
         return free, 0
 
-    monkeypatch.setattr("kvstore.node.node.DiskWatch", partial(DiskWatch, free_bytes_min=GIB, space=space))
+    monkeypatch.setattr("kvstore.node.node.DiskWatch", partial(DiskWatch, space=space))
     monkeypatch.setattr("kvstore.node.node.SPACE_POLL_SECONDS", 0.02)
     monkeypatch.setattr("kvstore.host.backup.GROWTH_BYTES_MIN", MIB)
-    async with LocalCluster(1, flush_interval_ms=20) as cluster, cluster.client() as client:
+    async with LocalCluster(1, flush_interval_ms=20, min_free_bytes=GIB) as cluster, cluster.client() as client:
         node = cluster.nodes["n1"]
         store = node.host.environment.state_store
 

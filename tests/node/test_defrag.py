@@ -46,14 +46,14 @@ async def fill(cluster: LocalCluster) -> None:
 @pytest.mark.parametrize("copy_fits", [True, False])
 async def test_deleting_keys_ends_disk_full(monkeypatch: pytest.MonkeyPatch, copy_fits: bool) -> None:
     capacity = GIB
-    watch = partial(DiskWatch, free_bytes_min=8 * MIB, space=lambda path: (capacity - lmdb_bytes(path), capacity))
+    watch = partial(DiskWatch, space=lambda path: (capacity - lmdb_bytes(path), capacity))
     monkeypatch.setattr("kvstore.node.node.DiskWatch", watch)
     monkeypatch.setattr("kvstore.node.node.SPACE_POLL_SECONDS", 0.02)
     monkeypatch.setattr("kvstore.host.defrag.CHECK_SECONDS", 0.05)
     monkeypatch.setattr("kvstore.storage.defrag.WASTE_BYTES_MIN", MIB)
     if not copy_fits:
         monkeypatch.setattr("kvstore.storage.defrag.disk_space", lambda _: (0, capacity))
-    async with LocalCluster(1, flush_interval_ms=50) as cluster, cluster.client() as client:
+    async with LocalCluster(1, flush_interval_ms=50, min_free_bytes=8 * MIB) as cluster, cluster.client() as client:
 
         async def full_is(expected: bool) -> bool:
             return node.admin.status()["disk_full"] is expected
@@ -98,7 +98,7 @@ class Disks:
     def __init__(self, monkeypatch: pytest.MonkeyPatch) -> None:
         self.room = GIB // 2
         self.checks = self.copying = self.copying_max = 0
-        watch = partial(DiskWatch, free_bytes_min=GIB // 4, space=lambda _: (GIB // 4 + self.room, GIB))
+        watch = partial(DiskWatch, space=lambda _: (GIB // 4 + self.room, GIB))
         monkeypatch.setattr("kvstore.node.node.DiskWatch", watch)
         monkeypatch.setattr("kvstore.node.node.SPACE_POLL_SECONDS", 0.01)
         monkeypatch.setattr("kvstore.host.defrag.CHECK_SECONDS", 0.05)

@@ -11,6 +11,8 @@ from kvstore.placement.model.safety import Standby, needs_any
 from kvstore.placement.schedulers.drain import make_room
 from tests.placement.views import plans, settle, steps_text, view_of, with_shards
 
+SHARED_DISK = {"floor_bytes": GIB, "counted_bytes": 100 * GIB}
+
 
 def disk(view, node, **fields):
     view.put_node(replace(view.nodes[node], **fields))
@@ -25,6 +27,9 @@ def disk(view, node, **fields):
         ({"ailments": ("disk_full",)}, True),
         ({"capacity_bytes": 4 * GIB, "used_bytes": 2_900 * MIB}, False),
         ({"capacity_bytes": 4 * GIB, "used_bytes": 3_000 * MIB}, True),  # writes are refused from 3 GiB on
+        ({"capacity_bytes": 2_000 * GIB, "used_bytes": 1_910 * GIB}, True),  # a release before 0.6.0 refuses them here
+        ({"capacity_bytes": 2_000 * GIB, "used_bytes": 1_910 * GIB, **SHARED_DISK}, False),
+        ({"capacity_bytes": 2_000 * GIB, "used_bytes": 1_995 * GIB, **SHARED_DISK}, True),
     ],
 )
 def test_when_replicas_leave(fields, leaves):

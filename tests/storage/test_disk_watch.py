@@ -22,13 +22,19 @@ class Disk:
 
 
 def watch_of(disk: Disk, **options: int) -> DiskWatch:
-    return DiskWatch(disk, space=disk.space, **{"reserve_bytes": MIB, **options})
+    return DiskWatch(disk, space=disk.space, **{"reserve_bytes": MIB, "min_free_bytes": 5 * GIB, **options})
 
 
 def test_bounds(tmp_path: Path) -> None:
-    for total, bound in ((100 * GIB, 5 * GIB), (4 * GIB, GIB)):
+    for total, setting, bound in (
+        (2_000 * GIB, None, GIB),
+        (4 * GIB, None, GIB),
+        (GIB, None, 256 * MIB),
+        (GIB, 64 * MIB, 64 * MIB),
+        (100 * GIB, 20 * GIB, 20 * GIB),
+    ):
         disk = Disk(tmp_path, total)
-        watch = watch_of(disk)
+        watch = watch_of(disk, min_free_bytes=setting)
         for free, full in (
             (bound + 1, False),
             (bound, False),
@@ -66,6 +72,21 @@ def test_the_reserve(tmp_path: Path) -> None:
     assert reserve.exists()
 
 
+def test_a_small_volume_has_a_smaller_reserve(tmp_path):
+    assert not watch_of(Disk(tmp_path, GIB, GIB), min_free_bytes=None).poll()
+    assert (tmp_path / RESERVE).stat().st_size == MIB // 4
+
+
+def test_the_reserve_is_released_without_a_floor_too(tmp_path):
+    disk = Disk(tmp_path)
+    watch = watch_of(disk, min_free_bytes=0)
+    watch.poll()
+    disk.free = 4_096
+    for _ in range(3):
+        assert not watch.poll()
+        assert not (tmp_path / RESERVE).exists()
+
+
 def test_no_reserve_where_none_is_wanted(tmp_path: Path) -> None:
     watch = watch_of(Disk(tmp_path), reserve_bytes=0)
     watch.poll()
@@ -84,6 +105,12 @@ def test_free_pages_count_for_at_most_half_of_the_bound(tmp_path: Path) -> None:
     assert not watch.poll(2 * GIB)
     disk.free = 2 * GIB
     assert watch.poll(50 * GIB)
+
+
+def test_unflushed_writes_count_unless_free_pages_can_take_them(tmp_path):
+    disk = Disk(tmp_path, free=6 * GIB)
+    assert watch_of(disk).poll(unflushed_bytes=2 * GIB)
+    assert not watch_of(disk).poll(2 * GIB, unflushed_bytes=2 * GIB)
 
 
 def test_released_space_waives_the_margin(tmp_path: Path) -> None:

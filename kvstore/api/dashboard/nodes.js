@@ -73,7 +73,8 @@ const NODE_CELLS = [
 function diskCell(node) {
   if (!node.capacity_bytes) return [NONE];
   const share = node.used_bytes / node.capacity_bytes;
-  const level = node.disk_full ? "meter full" : share > WARN.disk_used ? "meter hot" : "meter";
+  const isShort = node.space ? node.space.free_bytes < node.space.low_bytes : share > WARN.disk_used;
+  const level = node.disk_full ? "meter full" : isShort ? "meter hot" : "meter";
   const cell = meter(share, `${Math.round(share * 100)}%`, { level });
   cell.title = `${bytes(node.used_bytes)} of ${bytes(node.capacity_bytes)}`;
   return [cell];

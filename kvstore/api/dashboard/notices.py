@@ -7,7 +7,7 @@ from statistics import median_low
 
 from kvstore.api.dashboard.keyspace_load import is_shedding
 from kvstore.api.dashboard.standing import BAD, SEVERE, WARNING
-from kvstore.api.dashboard.warn_levels import WARN
+from kvstore.api.dashboard.warn_levels import WARN, is_short_of_space
 from kvstore.base import documents
 from kvstore.base.documents.feed import Notice
 from kvstore.base.health import Ailment
@@ -35,9 +35,8 @@ def notices(beat: documents.Beat) -> Iterator[Notice]:
 
 
 def _of_node(row: documents.NodeRow, median_ms: int) -> Iterator[str]:
-    used = row["used_bytes"] / row["capacity_bytes"] if row["capacity_bytes"] else 0
-    if used > WARN.disk_used and not row["disk_full"]:
-        yield f"disk {used:.0%} full"
+    if is_short_of_space(row) and not row["disk_full"]:
+        yield f"disk {row['used_bytes'] / row['capacity_bytes']:.0%} full"
     if disk := row.get("disk"):
         if disk["findings"] and all(one["repaired_ms"] for one in disk["findings"]):
             yield "disk damage repaired"

@@ -162,7 +162,7 @@ def node_rows(
         node = member["node_id"]
         pulse, rate = pulses.get(node) or documents.Pulse(), rates.get(node, Rates())
         place = placed.get(node, _UNPLACED)
-        bounds = pulse.get("bounds", ())
+        bounds, space = pulse.get("bounds", ()), pulse.get("space")
         rows.append(
             {
                 "name": member["name"],
@@ -182,8 +182,9 @@ def node_rows(
                 "health": pulse.get("health"),
                 "disk": pulse.get("disk"),
                 "security_warnings": pulse.get("security_warnings", []),
-                "capacity_bytes": place["capacity_bytes"],
-                "used_bytes": place["used_bytes"],
+                "capacity_bytes": space["size_bytes"] if space else place["capacity_bytes"],
+                "used_bytes": space["size_bytes"] - space["free_bytes"] if space else place["used_bytes"],
+                "space": space,
                 "uptime_ms": pulse.get("uptime_ms"),
                 "clock_ms": pulse.get("clock_ms"),
                 "reads": _rounded(rate.reads),

@@ -135,7 +135,11 @@ class Snapshots:
     async def _convert(self, call: Call, route: Route, stream: Stream) -> None:
         """Raises _SourceFailed only before the first response."""
         try:
-            async with _converter(self._folder) as (reader, writer), progress_deadline() as moved:
+            floor = self._backups.environment.disk_space.floor_bytes
+            async with (
+                _converter(self._folder, free_bytes_wanted(floor)) as (reader, writer),
+                progress_deadline() as moved,
+            ):
                 revision = await self._feed(call, route, writer, moved)
                 (remaining,) = from_backup.SIZE.unpack(await reader.readexactly(from_backup.SIZE.size))
                 header, slices = call.header(revision), call.slices()
@@ -251,9 +255,9 @@ async def _changes(call: Call, start: bytes, after: int) -> ChangePage | None:
 
 
 @asynccontextmanager
-async def _converter(folder: Path) -> AsyncIterator[tuple[asyncio.StreamReader, asyncio.StreamWriter]]:
+async def _converter(folder: Path, keep_free: int) -> AsyncIterator[tuple[asyncio.StreamReader, asyncio.StreamWriter]]:
     """Run `from_backup`. Raises RpcError if it ends early, and OSError if it cannot start."""
-    arguments = __version__, str(folder), str(free_bytes_wanted(folder))
+    arguments = __version__, str(folder), str(keep_free)
     ours, theirs = socket.socketpair()
     with ours, theirs:
         for end in (ours, theirs):

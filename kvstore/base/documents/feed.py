@@ -9,6 +9,13 @@ from kvstore.base.documents.status import DiskSummary, HealthState
 from kvstore.base.documents.verdict import Verdict
 
 
+class DiskRoom(TypedDict):
+    free_bytes: int
+    size_bytes: int
+    floor_bytes: int  # with less free, the node refuses writes
+    low_bytes: int  # with less free, the disk is nearly full
+
+
 class Pulse(TypedDict, total=False):
     """A node's statistics. It is empty if the node is too old to report any, and only `slow` if none has come yet."""
 
@@ -39,6 +46,7 @@ class Pulse(TypedDict, total=False):
     replacing: list[str]
     disk: DiskSummary
     not_following: list[int]  # since 0.6: all shards whose replica there does not follow
+    space: DiskRoom  # since 0.6
     slow: bool  # set by the requester: the answer is late, and the other fields are from an earlier one
 
 
@@ -149,6 +157,7 @@ class NodeRow(TypedDict):
     security_warnings: NotRequired[list[str]]  # since 0.3
     capacity_bytes: int  # 0 if unknown
     used_bytes: int
+    space: NotRequired[DiskRoom | None]  # since 0.6, and None for an older node or one that does not answer
     uptime_ms: int | None
     clock_ms: int | None  # how far it is ahead of the sending node's clock
     reads: float | None  # per second

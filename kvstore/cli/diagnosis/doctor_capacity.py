@@ -5,7 +5,9 @@ from __future__ import annotations
 from collections.abc import Iterator
 
 from kvstore.api.dashboard.keyspace_load import demand, is_shedding
-from kvstore.api.dashboard.warn_levels import WARN
+from kvstore.api.dashboard.warn_levels import WARN, is_short_of_space
+from kvstore.base import documents
+from kvstore.base.disk_space import floor_bytes_before_0_6
 from kvstore.cli.diagnosis.evidence import (
     BAD,
     WARNING,
@@ -23,20 +25,30 @@ def disk_space(evidence: Evidence) -> Iterator[Finding]:
     for node in evidence.observed.nodes.values():
         row = node.row
         used = row["used_bytes"] / row["capacity_bytes"] if row["capacity_bytes"] else 0.0
-        if not row["disk_full"] and used <= WARN.disk_used:
+        if not row["disk_full"] and not is_short_of_space(row):
             continue
-        free = bytes_text(row["capacity_bytes"] - row["used_bytes"])
         yield Finding(
             check="disk",
             level=BAD if row["disk_full"] else WARNING,
             what=f"the disk of {node.title} is {'full: it refuses writes' if row['disk_full'] else f'{used:.0%} full'}",
-            why=f"{free} of {bytes_text(row['capacity_bytes'])} free; the node rejects writes below 5% (or 1 GiB)",
+            why=_space_text(row),
             next=[
                 f"delete keys, then: kvctl defrag {node.name}",
                 "free space on that disk, or add a node: kvstore serve --join ...",
                 f"kvctl node drain {node.name} --wait",
             ],
         )
+
+
+def _space_text(row: documents.NodeRow) -> str:
+    size = row["capacity_bytes"]
+    if not size:
+        return f"its free space was not reported; run df on {row['name']}"
+    if space := row.get("space"):
+        floor = f"{bytes_text(space['floor_bytes'])} (--min-free-bytes)"
+    else:
+        floor = bytes_text(floor_bytes_before_0_6(size))
+    return f"{bytes_text(size - row['used_bytes'])} of {bytes_text(size)} free; the node rejects writes below {floor}"
 
 
 def slow_nodes(evidence: Evidence) -> Iterator[Finding]:

@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Any, Literal
 import click
 
 from kvstore.api.dashboard.standing import SEVERE, TROUBLES, Trouble
-from kvstore.api.dashboard.warn_levels import WARN
+from kvstore.api.dashboard.warn_levels import is_short_of_space
 from kvstore.base import documents
 from kvstore.base.documents.verdict import VerdictState
 from kvstore.cli.admin.keyspaces import state_of
@@ -309,9 +309,7 @@ def node_table(observed: Observed, shown: int, columns: int) -> Table:
             Text(_rate(row["writes"])),
             Text(_ms(row["commit_p99_ms"])),
             Text(_ms(row["fsync_p99_ms"])),
-            Text(
-                "-" if used is None else f"{used:.0%}", "yellow" if used is not None and used > WARN.disk_used else ""
-            ),
+            Text("-" if used is None else f"{used:.0%}", "yellow" if is_short_of_space(row) else ""),
             Text(_ms(row["round_trip_ms"])),
             Text(duration_text(None if row["uptime_ms"] is None else row["uptime_ms"] / 1_000)),
         ]

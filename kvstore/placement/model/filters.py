@@ -15,9 +15,9 @@ from collections.abc import Callable, Iterable, Iterator
 from dataclasses import replace
 from functools import cache
 
+from kvstore.base.disk_space import floor_bytes_before_0_6
 from kvstore.base.health import STALLS
 from kvstore.base.ids import META_SHARD
-from kvstore.base.limits import disk_free_bytes_min
 from kvstore.placement.model.observed import Health, NodeView, ShardView
 from kvstore.placement.model.operators import Kind
 from kvstore.placement.model.shares import Crowding
@@ -64,14 +64,18 @@ def disk_full(view: View, shard: ShardView, node: NodeView) -> str | None:
 
 def is_filling_up(view: View, node: NodeView) -> bool:
     """Whether replicas should leave the node: halfway from where it receives no more to where it refuses writes."""
-    limit = (_used_bytes_max(view, node) + node.capacity_bytes - disk_free_bytes_min(node.capacity_bytes)) / 2
+    limit = (_used_bytes_max(view, node) + node.capacity_bytes - _floor_bytes(node)) / 2
     return node.disk_full or (node.capacity_bytes > 0 and node.used_bytes - node.reusable_bytes > limit)
 
 
 def _used_bytes_max(view: View, node: NodeView) -> float:
     """Stays below the point at which the node refuses writes, so that a replica that has left does not come back."""
-    capacity = node.capacity_bytes
-    return min(view.thresholds.disk_used_max * capacity, capacity - 1.25 * disk_free_bytes_min(capacity))
+    kept = (1 - view.thresholds.disk_used_max) * (node.counted_bytes or node.capacity_bytes)
+    return node.capacity_bytes - max(kept, 1.25 * _floor_bytes(node))
+
+
+def _floor_bytes(node: NodeView) -> int:
+    return floor_bytes_before_0_6(node.capacity_bytes) if node.floor_bytes is None else node.floor_bytes
 
 
 def stalled(view: View, shard: ShardView, node: NodeView) -> str | None:

@@ -30,6 +30,8 @@ class NodeView:
     reserved_bytes: int = 0  # for another user, beside the capacity; earlier releases report them as used capacity
     used_bytes: int = 0
     reusable_bytes: int = 0  # of `used_bytes`; a replica that has left frees pages, but does not shrink the file
+    floor_bytes: int | None = None  # this and the next: see base/disk_space; None for a release before 0.6.0
+    counted_bytes: int | None = None
     ailments: tuple[str, ...] = ()  # from its health record; with any, it transfers its leaders away by itself
     recovering: bool = False  # on probation
     silent: bool = False  # up but not reporting, so its leaders are unknown

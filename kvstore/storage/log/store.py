@@ -402,6 +402,9 @@ class LmdbLogStore(EnvLogStore):
         found = sizes(self._env, self._path)
         return found | {"file_bytes": found["file_bytes"] + self.journaled.journal_file_bytes}
 
+    def release_dead_readers(self) -> int:
+        return int(self._env.reader_check())
+
     async def restore_journal(self) -> list[int]:
         """Write the deleted or replaced segments again, and return their numbers. A failure is fatal."""
         if lost := self._segments.lost():

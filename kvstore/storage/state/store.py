@@ -734,6 +734,9 @@ class LmdbStateStore(EnvStateStore):
     def sizes(self) -> Mapping[str, int]:
         return sizes(self._env, self._path)
 
+    def release_dead_readers(self) -> int:
+        return int(self._env.reader_check())
+
     async def defragment(self, *, only_if_wasteful: bool = False) -> int:
         """Rewrite the file without its free pages; see `DefragJob.result`."""
         if not only_if_wasteful:

@@ -1,0 +1,66 @@
+"""When a disk counts as full or as nearly full.
+
+It is full below the *floor*, which is what a node needs to finish its writes and to compact. Earlier thresholds are
+fractions, so that they leave time to react. They apply to no more of a disk than can matter to the node: it may share
+terabytes with other programs.
+
+Invariant: a disk is nearly full before it is full.
+"""
+
+from __future__ import annotations
+
+import msgspec
+
+from kvstore.base.documents.feed import DiskRoom
+from kvstore.base.limits import GIB, MIB
+
+FLOOR_BYTES = 1 * GIB  # the default
+SMALL_DISK_BYTES = 4 * GIB  # on a smaller one, the default floor and the reserve shrink in proportion
+COUNTED_BYTES = 100 * GIB  # of a larger disk, fractions apply to this much,
+COUNTED_FILES_FACTOR = 10  # or to this many times the node's files
+LOW_FRACTION = 0.15
+LOW_FLOOR_FACTOR = 1.5
+
+
+def for_disk(size: int, disk_bytes: int) -> int:
+    return size * min(disk_bytes, SMALL_DISK_BYTES) // SMALL_DISK_BYTES
+
+
+def floor_bytes(disk_bytes: int, setting: int | None) -> int:
+    return for_disk(FLOOR_BYTES, disk_bytes) if setting is None else setting
+
+
+def counted_bytes(disk_bytes: int, own_bytes: int = 0) -> int:
+    """The size to which thresholds that are fractions apply."""
+    return min(disk_bytes, max(COUNTED_BYTES, COUNTED_FILES_FACTOR * own_bytes))
+
+
+def floor_bytes_before_0_6(disk_bytes: int) -> int:
+    return max(GIB, disk_bytes // 20)
+
+
+class DiskSpace(msgspec.Struct, frozen=True):
+    """A node's latest look at its disk. All are 0 before the first."""
+
+    free_bytes: int = 0
+    size_bytes: int = 0
+    floor_bytes: int = 0
+    counted_bytes: int = 0
+
+    @property
+    def low_bytes(self) -> int:
+        """With less free space, the disk is nearly full."""
+        return int(max(LOW_FRACTION * self.counted_bytes, LOW_FLOOR_FACTOR * self.floor_bytes))
+
+    @property
+    def shortage(self) -> str:
+        free, floor = self.free_bytes // MIB, self.floor_bytes // MIB
+        return f"{free:,} MiB are free, and it needs {floor:,} MiB (--min-free-bytes) beyond its pending writes"
+
+    def describe(self) -> DiskRoom:
+        return {
+            "free_bytes": self.free_bytes,
+            "size_bytes": self.size_bytes,
+            "floor_bytes": self.floor_bytes,
+            "low_bytes": self.low_bytes,
+        }
