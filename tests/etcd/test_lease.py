@@ -100,6 +100,7 @@ def test_waiters_that_leave_do_not_win_or_let_others_pass(etcd, prefix, changes)
 
     with waiter(0) as holder, waiter(1) as revoked, waiter(2) as cancelled, waiter(3) as last:
         assert holder.receive().key == etcd.call("Lock", name=name, lease=leases[0]).key == keys[0]
+        assert changes()[0].kv.key == keys[0]
         cancelled.__exit__()
         assert changes()[0].kv.key == keys[2]
         etcd.call("LeaseRevoke", ID=leases[1])
@@ -193,7 +194,7 @@ def test_elections_and_locks_answer_like_etcd(etcd, real_etcd, prefix):
         for value in (b"a", b"b"):
             assert client.call("Campaign", name=prefix, lease=-77, value=value).leader == leader
             found = client.call("Leader", name=prefix).kv
-            yield found.key, found.value, found.version, found.lease
+            yield found.key, found.value, found.lease  # not its version: here, every campaign writes the key
         client.call("Resign", leader=leader)
         client.call("Resign", leader=leader)
         yield refusal(client, "Proclaim", leader=leader)

@@ -6,6 +6,8 @@ Each contender owns the key NAME/LEASE, with the lease id in hexadecimal. The ke
 Invariant: a contender wins only if its key and its lease both exist after every older key has gone.
 Invariant: a watch is open before the read that decides to wait on it, so no deletion is missed.
 Invariant: a call that fails takes back its key, and any lease that it granted. If it cannot, its outcome is unknown.
+Invariant: it never takes back a key that another call may have won with, or has joined with since. Calls with the same
+           lease share their key, in any order and on any nodes, so every call writes it, and the shard decides.
 """
 
 from __future__ import annotations
@@ -53,8 +55,8 @@ class Ticket(NamedTuple):
     def exists(self) -> Compare:
         return Compare(self.key, "create_revision", "==", self.create_revision)
 
-    def removal(self) -> NestedTxn:
-        return NestedTxn(0, [self.exists()], [Remove(*key_range(self.key, b""))])
+    def removal(self, *conditions: Compare) -> NestedTxn:
+        return NestedTxn(0, [self.exists(), *conditions], [Remove(*key_range(self.key, b""))])
 
 
 class LockQueue:
@@ -65,6 +67,7 @@ class LockQueue:
         self._call = call
         self._start, self._end = name + b"/", prefix_end(name + b"/")
         self._waited = False
+        self._shared = False  # a later call has joined with this call's key
 
     async def watch(self) -> EventSource:
         return await self._watch(self._start, self._end)
@@ -78,15 +81,14 @@ class LockQueue:
         granted = not lease
         lease = lease or await grant_new(self._batcher, self._call, DEFAULT_TTL_SECONDS)
         key = self._start + b"%x" % lease
-        put = Update(key, value or b"", lease)
-        join = NestedTxn(0, [Ticket(key, 0, lease).exists()], [put], [Range(0, *key_range(key, b""), keys_only=True)])
-        if value is not None:
-            join.otherwise.append(NestedTxn(0, [Compare(key, "value", "!=", value)], [put]))
-        joining = self._batcher.write(self._call, join)
+        joining = self._join(key, value, lease)
         try:
-            await asyncio.wait([joining])  # on Python 3.14, `shield` would log an error that `_leave` handles
-            ticket = _ticket(joining.result(), key, lease)
-            return ticket, await self._wait(ticket)
+            while True:
+                await asyncio.wait([joining])  # on Python 3.14, `shield` would log an error that `_leave` handles
+                ticket = _ticket(joining.result(), key, lease)
+                if revision := await self._wait(ticket):
+                    return ticket, revision
+                joining = self._join(key, value, lease)
         except (asyncio.CancelledError, RpcError, KVError) as error:
             leaving = (
                 undo(self._batcher, self._call, RevokeLease(0, lease)) if granted else self._leave(joining, key, lease)
@@ -96,43 +98,79 @@ class LockQueue:
                 raise
             raise errors.TIMED_OUT() from error
 
+    def _join(self, key: bytes, value: bytes | None, lease: int) -> asyncio.Future[NestedDone]:
+        self._shared = False
+        create = Update(key, value or b"", lease)
+        share = Update(key, None, None) if value is None else create
+        read = Range(0, *key_range(key, b""), keys_only=True)
+        return self._batcher.write(self._call, NestedTxn(0, [Ticket(key, 0, lease).exists()], [create], [read, share]))
+
     async def _leave(self, joining: Awaitable[NestedDone], key: bytes, lease: int) -> bool:
-        """False if the key stays until its lease ends."""
+        """False if a key that no other call has a use for may stay until its lease ends."""
         try:
             joined = await joining
         except RpcError:  # which already tells whether the key may exist
             return True
-        if not joined.succeeded and not self._waited:  # an earlier call may hold the lock with this key
-            return True
-        return await undo(self._batcher, self._call, _ticket(joined, key, lease).removal())
+        ticket, unshared = _ticket(joined, key, lease), Compare(key, "mod_revision", "==", joined.revision)
+        if joined.succeeded:  # it created the key, so no call had it before
+            return await undo(self._batcher, self._call, ticket.removal(unshared))
+        for _ in range(CLEANUP_ATTEMPTS):
+            try:
+                if (ahead := await self._ahead(ticket)) is None:
+                    return not self._waited  # an earlier call may hold the lock with this key
+                removal = NestedTxn(0, [ahead.exists()], [ticket.removal(unshared)])
+                if (await self._batcher.write(self._call, removal)).succeeded:
+                    return True
+            except RpcError as error:
+                if not _is_temporary(self._call, error):
+                    break
+                await asyncio.sleep(RETRY_SECONDS)
+        return False
 
-    async def _wait(self, ticket: Ticket) -> int:
+    async def _ahead(self, ticket: Ticket) -> Ticket | None:
+        """Its predecessor. While that exists, no call has won with the ticket."""
         filters = (0, 0, 0, ticket.create_revision - 1)  # never 0, since the first write has revision 2
         older = Range(
             0, self._start, self._end, 1, keys_only=True, sort="create_revision", descending=True, filters=filters
         )
+        found, _ = await self._select(older)
+        return None if found is None else Ticket(found.key, found.create_revision, found.lease)
+
+    async def _wait(self, ticket: Ticket) -> int:
+        """A revision at which it had won, or 0 if a later call has shared the key and taken it out of the queue."""
         read = self._batcher.read
         while True:
             try:
-                ahead, _ = await self._select(older)
+                ahead = await self._ahead(ticket)
                 own, left_ms = await asyncio.gather(
                     read(self._call, NestedTxn(0, [ticket.exists()], [])), read(self._call, LeaseTtl(0, ticket.lease))
                 )
+                if left_ms and not own.succeeded and self._shared and ahead is not None:
+                    return 0
                 if not own.succeeded or not left_ms:
                     raise SESSION_EXPIRED()
                 if ahead is None:
                     return int(own.revision)
                 self._waited = True
-                await self._until_deleted(ticket, Ticket(ahead.key, ahead.create_revision, ahead.lease))
+                await self._until_deleted(ticket, ahead)
             except (RpcError, KVError) as error:
                 await pause_or_raise(self._call, error)
 
-    async def _until_deleted(self, *tickets: Ticket) -> None:
-        """Wait for any of these to go. Watching only the predecessor means that a release wakes one waiter."""
+    async def _until_deleted(self, own: Ticket, ahead: Ticket) -> None:
+        """Wait for either to go. Watching only the predecessor means that a release wakes one waiter."""
+
+        async def deletion(watch: EventSource) -> None:
+            while True:
+                for event in await watch.next():
+                    if event.type == "delete":
+                        return
+                    self._shared |= event.type == "put" and event.key == own.key
+
+        tickets = own, ahead
         with ExitStack() as stack:
             watches = [stack.enter_context(closing(await self._watch(one.key, key_after(one.key)))) for one in tickets]
             if (await self._batcher.read(self._call, NestedTxn(0, [one.exists() for one in tickets], []))).succeeded:
-                tasks = [asyncio.create_task(_deletion(watch)) for watch in watches]
+                tasks = [asyncio.create_task(deletion(watch)) for watch in watches]
                 for task in tasks:
                     stack.callback(task.cancel)
                 done, _ = await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
@@ -183,11 +221,6 @@ async def undo(batcher: Batcher, call: Call, operation: Mutation) -> bool:
 def _ticket(joined: NestedDone, key: bytes, lease: int) -> Ticket:
     found = joined.results[0]
     return Ticket(key, found.items[0].create_revision if isinstance(found, Ranged) else joined.revision, lease)
-
-
-async def _deletion(watch: EventSource) -> None:
-    while not any(event.type == "delete" for event in await watch.next()):
-        pass
 
 
 def _is_temporary(call: Call, error: RpcError) -> bool:
