@@ -131,6 +131,8 @@ class Batcher:
         """Sets the operation's `seq`, so concurrent calls must not share the object."""
         future, size = asyncio.get_running_loop().create_future(), len(encode(operation))
         address = call.caller.address if is_audited((operation,)) else ""  # for the audit line
+        if call.on_write is not None:
+            finish = call.on_write(operation, finish, future)
         request = _Request(call, operation, finish, future, _WRITE)
         self._add(request, size, traits.cost((operation,), size), address)
         return future
@@ -146,8 +148,10 @@ class Batcher:
 
     def change(self, call: Call, operation: Mutation, finish: Finish, receiver: Receiver, size: int, keys: int) -> None:
         """Like `write`, for an operation of about `size` bytes that touches a known number of single keys."""
-        request = _Request(call, operation, finish, receiver, _WRITE)
-        self._add(request, size, keys + size // COST_BYTES, _SINGLE_KEYS)
+        if call.on_write is not None:
+            assert isinstance(receiver, asyncio.Future)
+            finish = call.on_write(operation, finish, receiver)
+        self._add(_Request(call, operation, finish, receiver, _WRITE), size, keys + size // COST_BYTES, _SINGLE_KEYS)
 
     def get(self, call: Call, operation: Range, finish: Finish, receiver: Receiver, serializable: bool) -> None:
         """Like `read`, for one key."""

@@ -9,6 +9,7 @@ from typing import Any, Protocol
 
 from kvstore.api.etcd.request_limits import DEFAULT_LIMITS, RequestLimits
 from kvstore.api.etcd.traffic import MethodCounts, Traffic
+from kvstore.api.etcd.write_order import Arrivals, OnWrite
 from kvstore.base.long_work import Slices
 from kvstore.service.authenticator import Caller
 from kvstore.service.protocol import DataService
@@ -59,6 +60,8 @@ class Call:
     origin: bytes = b""  # a serialized ResponseHeader without its revision
     admitted: tuple[object, int] | None = None  # the policy and keyspace number, for `Endpoint.repeat`
     limits: RequestLimits = DEFAULT_LIMITS  # the keyspace's, when the call began
+    on_write: OnWrite | None = None  # if it follows an unanswered watch request; it is then never `direct`
+    arrivals: Arrivals | None = None  # of a watch stream, if its connection can also carry writes
 
     def slices(self) -> Slices:
         """Paces long work in the keyspace's turn."""

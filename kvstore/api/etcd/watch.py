@@ -1,6 +1,7 @@
 """etcd's Watch service: the requests of a stream, and what happens when one of its watches fails.
 
 Every request starts a linearizable read of the current revision. The reads overlap, and the batcher combines them.
+A new watch starts there, unless a later write of its connection has overtaken the read (write_order.py).
 
 Invariant: creations and cancellations are answered in the order of their requests, which is how clients match them.
 Invariant: a progress response has a revision that every watch of the stream has reached, and no earlier response
@@ -68,6 +69,7 @@ class WatchStream:
         self.frames = frames
         self._call = call
         self._stream = stream
+        self._arrivals = call.arrivals
         self._batcher = batcher
         self._large = large
         self._dividing = asyncio.Lock()  # held while a watch is sent a divided revision
@@ -76,7 +78,7 @@ class WatchStream:
         self._postponed: list[Message] = []  # sent after that fragment; holds only responses already in progress
         self._failed: asyncio.Future[BaseException] = asyncio.get_running_loop().create_future()
         self._tasks = Tasks(self._fail)
-        self._answers: asyncio.Queue[_Answer] = asyncio.Queue(REQUESTS_MAX)
+        self._answers: asyncio.Queue[tuple[_Answer, int]] = asyncio.Queue(REQUESTS_MAX)  # with `Arrivals.taken`
         self._watches: dict[int, EtcdWatch] = {}
         self._next_id = 0
         self._revision = 0  # the highest in any response
@@ -104,24 +106,28 @@ class WatchStream:
 
     async def _receive(self) -> None:
         while (request := await self._stream.receive()) is not None:
+            end = 0 if self._arrivals is None else self._arrivals.taken
             match request.WhichOneof("request_union"):
                 case "create_request":
-                    answer = partial(self._create, EtcdWatch(self, request.create_request))
+                    answer = partial(self._create, EtcdWatch(self, request.create_request), end)
                 case "cancel_request":
                     answer = partial(self._cancel, request.cancel_request.watch_id)
                 case "progress_request":
                     answer = partial(self._request_progress)
-                case _:
-                    continue  # as in etcd, so that newer clients keep their stream
+                case _:  # ignored as in etcd, so that newer clients keep their stream
+                    await self._answers.put((partial(asyncio.sleep, 0), end))
+                    continue
             read = self._batcher.read(self._call, Describe(0))
             read.add_done_callback(lambda done: done.cancelled() or done.exception())  # it may never be awaited
-            await self._answers.put(partial(answer, read))
+            await self._answers.put((partial(answer, read), end))
 
     async def _answer(self) -> None:
         while True:
-            answer = await self._answers.get()
+            answer, end = await self._answers.get()
             await self._drain()
             await answer()
+            if self._arrivals is not None:
+                self._arrivals.answered(end)
 
     async def _result(self, read: Awaitable[Any], operation: ReadOperation) -> Any:
         """The read's result. It is repeated while the keyspace has no leader or is overloaded."""
@@ -135,9 +141,11 @@ class WatchStream:
             await asyncio.sleep(RETRY_SECONDS)
             read = self._batcher.read(self._call, operation)
 
-    async def _create(self, watch: EtcdWatch, read: Awaitable[Described]) -> None:
+    async def _create(self, watch: EtcdWatch, end: int, read: Awaitable[Described]) -> None:
         now: Described = await self._result(read, Describe(0))
         revision = max(now.revision, self._revision)
+        if self._arrivals is not None and not watch.first:
+            revision = await self._arrivals.start(end, revision, self._call.timeout_ms / 1_000)
         watch.begin(revision, now.compacted)
         compacted = watch.first < now.compacted  # recent changes in memory would hide this
         try:

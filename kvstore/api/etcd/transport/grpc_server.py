@@ -10,8 +10,10 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections.abc import Awaitable, Callable
+from dataclasses import replace
 from time import perf_counter
 from typing import Any
+from weakref import WeakKeyDictionary
 
 from kvstore.api.etcd import errors
 from kvstore.api.etcd import messages as pb
@@ -20,6 +22,7 @@ from kvstore.api.etcd.endpoint import Endpoint
 from kvstore.api.etcd.rpc import Call, Message, Method, RpcError, Status
 from kvstore.api.etcd.transport import grpc_wire as wire
 from kvstore.api.etcd.transport.http2 import STREAM_BYTES, Exchange, Headers, Http2Connection
+from kvstore.api.etcd.write_order import Arrivals, WriteOrder
 from kvstore.api.http.connection_slots import OVER_SHARE
 from kvstore.base.errors import KVError, StorageFault
 from kvstore.base.limits import KIB
@@ -51,6 +54,7 @@ class GrpcServer:
         self.metrics = metrics
         self.running: set[asyncio.Future[Any]] = set()
         self._methods = {path.encode(): (method, path.rpartition("/")[2]) for path, method in endpoint.methods.items()}
+        self.orders: WeakKeyDictionary[Http2Connection, WriteOrder] = WeakKeyDictionary()  # of those with watches
         self._endpoint = endpoint
         self._fatal = fatal
 
@@ -75,7 +79,10 @@ class GrpcServer:
                 call = self._endpoint.call(method, text, connection.transport, require_leader=require_leader)
                 if not method.public and not connection.claim_share(call.keyspace):
                     raise RpcError(Status.UNAVAILABLE, f"kvstore: {OVER_SHARE}")  # clients then try another node
-                if method.direct is not None:
+                order = None if method.request is pb.RangeRequest or method.streaming else self.orders.get(connection)
+                if order is not None and order.waiting:
+                    call.on_write, method = order.observe_call(), replace(method, direct=None)
+                elif method.direct is not None:
                     connection.calls[path] = token, call
             if connection.is_full() or connection.has_too_many_streams():
                 raise errors.shed(call)
@@ -272,6 +279,8 @@ class _Unary(_Rpc):
 class _Streaming(_Rpc):
     """Implements rpc.Stream."""
 
+    _arrivals: Arrivals | None = None
+
     def start(self) -> None:
         self._buffer = bytearray()
         self._readable = asyncio.Event()
@@ -280,7 +289,16 @@ class _Streaming(_Rpc):
         self._per_turn = RENEWALS_PER_TURN if self.method.request is pb.LeaseKeepAliveRequest else MESSAGES_PER_TURN
         self._last_size = 0  # the handler may still hold the last message
         self.hold(STREAM_BYTES)  # for the handler's tasks
+        if self.method.request is pb.WatchRequest:
+            order = self.server.orders.setdefault(self.connection, WriteOrder())
+            self._arrivals = self.call.arrivals = Arrivals(order, self.hold)
         self._run(self._handle())
+
+    def _conclude(self, code: str) -> None:
+        super()._conclude(code)
+        if self._arrivals is not None:
+            self._arrivals.close()
+            self._arrivals = self.call.arrivals = None  # it refers to this stream
 
     async def _handle(self) -> None:
         assert self.method.streaming is not None
@@ -294,6 +312,9 @@ class _Streaming(_Rpc):
         self._buffer += data
         self.hold(len(data))
         self._readable.set()
+        if data and self._arrivals is not None:
+            self._arrivals.receive(len(data))
+            self.connection.calls.clear()  # `accept` observes no call that repeats an earlier one
         if len(self._buffer) > STREAM_BYTES and self.connection.is_full():
             self._fail(errors.shed(self.call))
 
@@ -321,6 +342,8 @@ class _Streaming(_Rpc):
         self.incomplete = False
         frame = bytes(buffer[:size])
         del buffer[:size]
+        if self._arrivals is not None:
+            self._arrivals.taken += size
         cheap = wire.decode_cheap(self.method.request, frame, self.encoding, bytes_max)
         message, decoded = cheap or await self._decode_in_slices(frame)
         self.hold(-self._last_size - size)
