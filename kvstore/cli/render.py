@@ -62,6 +62,11 @@ def note(text: str) -> None:
         click.echo(text, err=True)
 
 
+def warn(text: str) -> None:
+    """Tell of an effect or a risk that the result does not show. It never changes stdout or the exit code."""
+    note(f"warning: {visible(text)}")
+
+
 def error_console() -> Console:
     """Where progress bars and live views go."""
     from rich.console import Console

@@ -53,6 +53,18 @@ class KeyPair:
         return paths
 
 
+@dataclass(frozen=True, slots=True)
+class Validity:
+    """Invariant: a certificate works until `end`, the earliest in its chain. No other date is called its validity."""
+
+    own_end: datetime
+    ca_end: datetime | None  # the earliest of its issuers'; None if none is known
+
+    @property
+    def end(self) -> datetime:
+        return min(self.own_end, self.ca_end or self.own_end)
+
+
 def make_ca(*, days: float = CA_DAYS) -> KeyPair:
     key = ec.generate_private_key(ec.SECP256R1())
     # A unique name keeps the old and the new CA apart in one bundle.
@@ -127,6 +139,23 @@ def hosts_of(certificate: x509.Certificate) -> list[str]:
     ]
 
 
+def issuers_of(certificate: x509.Certificate, candidates: list[x509.Certificate]) -> list[x509.Certificate]:
+    """The certificate's issuer, that one's issuer, and so on. Unrelated CAs in the bundle do not count."""
+    path = []
+    while issuers := [one for one in candidates if one.subject == certificate.issuer]:
+        certificate = max(issuers, key=lambda one: one.not_valid_after_utc)
+        path.append(certificate)
+        candidates = [one for one in candidates if one not in issuers]
+    return path
+
+
+def validity_of(cert: bytes, cas: bytes) -> Validity:
+    """Of the first certificate in `cert`, under the others and `cas`, which may be empty. Raises ValueError."""
+    leaf, *others = x509.load_pem_x509_certificates(cert + b"\n" + cas)
+    ends = [one.not_valid_after_utc for one in issuers_of(leaf, others)]
+    return Validity(leaf.not_valid_after_utc, min(ends, default=None))
+
+
 def _issue(ca: KeyPair, name: str, days: float, extensions: Sequence[x509.ExtensionType]) -> KeyPair:
     try:
         bundle = x509.load_pem_x509_certificates(ca.cert)
@@ -139,7 +168,7 @@ def _issue(ca: KeyPair, name: str, days: float, extensions: Sequence[x509.Extens
     if issuer is None:
         raise ValueError("the CA key does not match the CA certificate")
     if issuer.not_valid_after_utc < datetime.now(UTC):
-        raise ValueError(f"the CA expired on {issuer.not_valid_after_utc:%Y-%m-%d}")
+        raise ValueError(f"the CA expired on {issuer.not_valid_after_utc:%Y-%m-%d}; kvctl certs ca makes a new one")
     key = ec.generate_private_key(ec.SECP256R1())
     builder = _builder(_subject(name), issuer.subject, key, days, ca=False)
     identifiers = [

@@ -24,7 +24,7 @@ from kvstore.base.config import Phase
 from kvstore.base.errors import StartedTooEarly, StartRefused
 from kvstore.base.limits import MIB
 from kvstore.base.trust import Trust
-from kvstore.transport.certificates import hosts_of, is_ca, is_node, strict_faults
+from kvstore.transport.certificates import hosts_of, is_ca, is_node, issuers_of, strict_faults
 from kvstore.wire.trust import VERIFY_FLAGS
 
 logger = logging.getLogger(__name__)
@@ -104,7 +104,7 @@ class NodeTls:
                 self._refuse(f"is valid for {', '.join(hosts_of(leaf))}, but this node advertises {self._host}")
             hint = ""
             if error.verify_code == _ISSUER_UNKNOWN:
-                missing = [leaf, *_issuers(leaf, chain[1:])][-1].issuer.rfc4514_string()
+                missing = [leaf, *issuers_of(leaf, chain[1:])][-1].issuer.rfc4514_string()
                 hint = f". Add the issuer {missing!r} to --tls-ca, or to --tls-cert if it is an intermediate below it"
             self._refuse(f"is not trusted by --tls-ca {self._ca}: {error.verify_message}{hint}")
         except (ssl.SSLError, ValueError) as error:
@@ -114,7 +114,7 @@ class NodeTls:
                 "--tls-cert has no extended key usage. Any such certificate from this CA that names a host counts as "
                 "a node: issue client certificates with extendedKeyUsage=clientAuth"
             )
-        issuers = _issuers(leaf, [*chain[1:], *bundle])
+        issuers = issuers_of(leaf, [*chain[1:], *bundle])
         self._warn_if_not_strict(server, bundle, [leaf, *issuers])
         ca_expiry = min((one.not_valid_after_utc.timestamp() for one in issuers), default=float("inf"))
         expiry = {"node": leaf.not_valid_after_utc.timestamp(), "ca": ca_expiry}
@@ -229,14 +229,4 @@ def trust_of(chain: list[x509.Certificate], bundle: list[x509.Certificate]) -> T
     def names(certificates: list[x509.Certificate]) -> tuple[str, ...]:
         return tuple(hashlib.sha256(one.subject.public_bytes()).hexdigest()[:16] for one in certificates)
 
-    return Trust(issuers=names(_issuers(chain[0], [*chain[1:], *bundle])), cas=names(bundle))
-
-
-def _issuers(certificate: x509.Certificate, candidates: list[x509.Certificate]) -> list[x509.Certificate]:
-    """The certificate's issuer, that one's issuer, and so on. Unrelated CAs in the bundle do not count."""
-    path = []
-    while issuers := [one for one in candidates if one.subject == certificate.issuer]:
-        certificate = max(issuers, key=lambda one: one.not_valid_after_utc)
-        path.append(certificate)
-        candidates = [one for one in candidates if one not in issuers]
-    return path
+    return Trust(issuers=names(issuers_of(chain[0], [*chain[1:], *bundle])), cas=names(bundle))

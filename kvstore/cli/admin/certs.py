@@ -11,10 +11,10 @@ import click
 from kvstore.base.limits import MIB
 from kvstore.cli import failure
 from kvstore.cli.failure import CommandFailed
-from kvstore.cli.render import print_json
+from kvstore.cli.render import print_json, warn
 from kvstore.cli.target import Target, kvctl_command
 from kvstore.cli.text_input import read_bounded
-from kvstore.transport.certificates import CA_DAYS, LEAF_DAYS, KeyPair, make_ca, make_client, make_node
+from kvstore.transport.certificates import CA_DAYS, LEAF_DAYS, KeyPair, make_ca, make_client, make_node, validity_of
 
 _DAYS = click.IntRange(1, 36_500)
 _directory = click.option(
@@ -62,8 +62,7 @@ async def ca(target: Target, directory: Path, days: int) -> None:
 async def node(target: Target, name: str, hosts: tuple[str, ...], directory: Path, days: int, force: bool) -> None:
     """Create a node certificate: NAME.crt and NAME.key."""
     names = [part.strip() for host in hosts for part in host.split(",")] or [name, "localhost", "127.0.0.1", "::1"]
-    pair = _issue(directory, name, lambda issuer: make_node(issuer, name, names, days=days))
-    _write(target, pair, directory, name, force=force)
+    _issue(target, directory, name, lambda issuer: make_node(issuer, name, names, days=days), force=force)
 
 
 @certs.command(epilog="\b\nExamples:\n  kvctl certs client billing --days 90")
@@ -74,21 +73,28 @@ async def node(target: Target, name: str, hosts: tuple[str, ...], directory: Pat
 @kvctl_command
 async def client(target: Target, name: str, directory: Path, days: int, force: bool) -> None:
     """Create a client certificate for the principal NAME: NAME.crt and NAME.key."""
-    pair = _issue(directory, name, lambda issuer: make_client(issuer, name, days=days))
-    _write(target, pair, directory, name, force=force)
+    _issue(target, directory, name, lambda issuer: make_client(issuer, name, days=days), force=force)
 
 
-def _issue(directory: Path, name: str, make: Callable[[KeyPair], KeyPair]) -> KeyPair:
+def _issue(target: Target, directory: Path, name: str, make: Callable[[KeyPair], KeyPair], *, force: bool) -> None:
     if name.lower() == "ca" or not re.fullmatch(r"[A-Za-z0-9][A-Za-z0-9._@-]{0,63}", name):
         message = f"bad name {name!r}: use 1 to 64 letters, digits or ._@-, and not 'ca'"
         raise CommandFailed("INVALID", message, exit_code=failure.USAGE)
     try:
-        return make(KeyPair(read_bounded(directory / "ca.crt", MIB), read_bounded(directory / "ca.key", MIB)))
+        issuer = KeyPair(read_bounded(directory / "ca.crt", MIB), read_bounded(directory / "ca.key", MIB))
+        pair = make(issuer)
     except FileNotFoundError as error:
         hint = "Create a CA with kvctl certs ca, or check --dir."
         raise CommandFailed("NO_CA", failure.describe_os_error(error), hint=hint) from None
     except ValueError as error:
         raise CommandFailed("INVALID", str(error), exit_code=failure.USAGE) from None
+    _write(target, pair, directory, name, force=force)
+    validity = validity_of(pair.cert, issuer.cert)
+    if validity.end.date() < validity.own_end.date():
+        warn(
+            f"the certificate is valid only until {validity.end:%Y-%m-%d}, when its CA expires; "
+            "make a new CA with kvctl certs ca, and change to it as docs/security.md#rotation describes"
+        )
 
 
 def _write(target: Target, pair: KeyPair, directory: Path, name: str, *, force: bool) -> None:

@@ -21,7 +21,7 @@ from kvstore.cli.deploy.contents import AWS_CREDENTIALS, ENCRYPTION_KEY
 from kvstore.cli.deploy.description import ARCHIVE, CLIENT_FILE, PROMETHEUS, Archive, Bundle, Host, ip_of
 from kvstore.cli.deploy.directory import BundleDirectory, Update
 from kvstore.cli.failure import CommandFailed
-from kvstore.cli.render import note, print_json, visible
+from kvstore.cli.render import note, print_json, visible, warn
 from kvstore.cli.target import Target, kvctl_command
 from kvstore.transport.certificates import LEAF_DAYS
 
@@ -77,16 +77,16 @@ async def bundle(target: Target, directory: Path, renew: bool, days: int, **opti
     except OSError as error:
         raise CommandFailed("IO_ERROR", failure.describe_os_error(error), hint="nothing was changed") from None
     changed = {name.partition("/")[0] for name in stored.write(described, update)}
-    for warning in _warnings(described, update):
-        note(f"warning: {warning}")
+    for warning in (*_warnings(described, update), *_losses(stored.current, described), *update.lockouts):
+        warn(warning)
     hosts = [host.name for host in described.hosts if host.name in changed]
     if target.json:
-        expiry = {name: f"{time:%Y-%m-%dT%H:%M:%SZ}" for name, time in update.expiry.items()}
+        expiry = {name: f"{one.end:%Y-%m-%dT%H:%M:%SZ}" for name, one in update.validity.items()}
         print_json({"directory": str(stored.path), "changed": hosts, "issued": update.issued, "expires": expiry})
         return
     verb = "created" if stored.current is None else "updated" if changed else "no change in"
     click.echo(visible(f"{verb} {directory}"))
-    click.echo(f"the certificates are valid until {min(update.expiry.values()):%Y-%m-%d}")
+    click.echo(f"the certificates are valid until {min(one.end for one in update.validity.values()):%Y-%m-%d}")
     for name in hosts:
         click.echo(visible(f"copy {directory / name} to {name}, and run there as root: kvstore install {name}"))
     if PROMETHEUS in changed:
@@ -143,6 +143,38 @@ def _archive(current: Archive | None, hosts: list[str], *, archive: str | None, 
     return Archive(**fields | {name: given[name] for name in ("s3_endpoint", "s3_instance_role") if name in given})
 
 
+def _expiry_warnings(update: Update) -> Iterator[str]:
+    first = min(update.validity.values(), key=lambda one: one.end)
+    is_soon = first.end < datetime.now(UTC) + RENEW_WITHIN
+    if first.end == first.ca_end and (is_soon or first.end.date() < first.own_end.date()):
+        yield (
+            f"the CA is valid only until {first.end:%Y-%m-%d}, and --renew cannot extend that; "
+            "make a new one with kvctl certs ca, and rotate the CA as docs/production.md describes"
+        )
+    elif is_soon:
+        yield f"a certificate is valid only until {first.end:%Y-%m-%d}; --renew issues new ones"
+    if orphans := [name for name, one in update.validity.items() if one.ca_end is None]:
+        yield f"the certificate of {', '.join(orphans)} will not work: ca.crt lacks its CA; --renew issues new ones"
+
+
+def _losses(old: Bundle | None, new: Bundle) -> Iterator[str]:
+    """What the change takes away, or only seems to."""
+    if old is None:
+        return
+    hosts = {host.name: host for host in new.hosts}
+    for host in old.hosts:
+        if (now := hosts.get(host.name)) is None:
+            yield f"{host.name}'s copies of the secrets stay valid until you rotate them, even after kvctl node remove"
+        elif now.at(now.port) != host.at(host.port):
+            yield f"clients will no longer reach {host.name} at {host.at(host.port)}"
+    if old.etcd and not new.etcd:
+        yield "etcd clients will no longer be served"
+    if new.processes < old.processes:
+        yield f"hosts will refuse to start until you drain and remove their nodes beyond the first {new.processes}"
+    if old.archive and new.archive and old.archive.url != new.archive.url:
+        yield f"the archive at {old.archive.url} will get no more cuts, and the new one cannot restore earlier times"
+
+
 def _warnings(bundle: Bundle, update: Update) -> Iterator[str]:
     zones = Counter(host.labels.get("zone") for host in bundle.hosts)
     if len(bundle.hosts) < 3:
@@ -151,8 +183,7 @@ def _warnings(bundle: Bundle, update: Update) -> Iterator[str]:
         yield "only some hosts have a zone"
     elif len(zones) == 2:
         yield "with only two zones, the cluster can stop when one fails"
-    if min(update.expiry.values()) < datetime.now(UTC) + RENEW_WITHIN:
-        yield f"a certificate is valid only until {min(update.expiry.values()):%Y-%m-%d}; --renew issues new ones"
+    yield from _expiry_warnings(update)
     if (archive := bundle.archive) is None:
         yield "the cluster has no backup; --archive URL adds one"
     elif archive.is_directory:

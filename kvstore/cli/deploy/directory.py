@@ -11,9 +11,9 @@ import os
 import re
 import secrets
 import shutil
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from contextlib import suppress
 from dataclasses import dataclass, field
-from datetime import datetime
 from pathlib import Path
 from typing import TypeVar
 
@@ -29,7 +29,7 @@ from kvstore.cli.server.root_token_file import read_root_tokens
 from kvstore.cli.server.secret_file import read_secrets
 from kvstore.cli.text_input import decode_text, read_bounded
 from kvstore.system.private_files import create_private, make_private_directory
-from kvstore.transport.certificates import KeyPair, hosts_of, make_ca, make_node
+from kvstore.transport.certificates import KeyPair, Validity, hosts_of, make_ca, make_node, validity_of
 
 _T = TypeVar("_T")
 _ASSIGNMENT = re.compile(r"\s*([#;].*|[A-Za-z_][A-Za-z0-9_]*=.*)?")
@@ -41,7 +41,8 @@ class Update:
 
     files: Files = field(default_factory=dict)
     issued: list[str] = field(default_factory=list)  # hosts with a new certificate
-    expiry: dict[str, datetime] = field(default_factory=dict)  # of each host's certificate
+    validity: dict[str, Validity] = field(default_factory=dict)  # of each host's certificate
+    lockouts: list[str] = field(default_factory=list)  # which clients the new files refuse, or are refused by
 
 
 class BundleDirectory:
@@ -83,8 +84,10 @@ class BundleDirectory:
                 ca = KeyPair(known.ca, self._read(f"{SECRETS}/ca.key"))
                 pair = make_node(ca, host.name, names, days=days)
                 update.issued.append(host.name)
-            update.expiry[host.name] = x509.load_pem_x509_certificate(pair.cert).not_valid_after_utc
+            update.validity[host.name] = validity_of(pair.cert, known.ca)
             files = contents.host_files(bundle, host, known, pair, settings[host.name], follower)
+            with suppress(OSError, ValueError):  # a new host, or a damaged folder
+                update.lockouts += [one for one in self._lockouts(host, pair, known) if one not in update.lockouts]
             update.files |= {f"{host.name}/{name}": data for name, data in files.items()}
         update.files[BUNDLE_FILE] = contents.pretty(bundle)  # last, so an interrupted run can be repeated
         return update
@@ -139,6 +142,18 @@ class BundleDirectory:
             return pair if set(names) <= set(hosts_of(x509.load_pem_x509_certificate(pair.cert))) else None
         except (FileNotFoundError, ValueError):
             return None
+
+    def _lockouts(self, host: Host, pair: KeyPair, known: Secrets) -> Iterator[str]:
+        """Compares the host's folder with what will replace it."""
+        old_cas, cas = map(x509.load_pem_x509_certificates, (self._read(f"{host.name}/ca.crt"), known.ca))
+        old, new = map(x509.load_pem_x509_certificate, (self._read(f"{host.name}/node.crt"), pair.cert))
+        if new.issuer != old.issuer:
+            yield f"clients whose CA file lacks the new CA will not connect; first give them {SECRETS}/ca.crt"
+        if {one.subject for one in old_cas} - {one.subject for one in cas}:
+            yield f"client certificates will be refused if their CA is the one that has left {SECRETS}/ca.crt"
+        old_tokens, tokens = (read_root_tokens(self.path / folder / "root-token") for folder in (host.name, SECRETS))
+        if set(old_tokens) - set(tokens):
+            yield f"clients will be refused if they use the token that has left {SECRETS}/root-token"
 
     def _follower_files(self) -> Files:
         folder = self.path / ARCHIVE

@@ -85,7 +85,8 @@ class Evidence:
     archives: list[documents.Archive] = field(default_factory=list)
     keyspace: str = DEFAULT_KEYSPACE_NAME  # whose workflow runs are checked
     backlog: Backlog | None = None
-    own_certificate_seconds: float | None = None  # until --cert-file expires
+    drains: dict[str, documents.Drain] = field(default_factory=dict)  # by node
+    own_certificate_seconds: float | None = None  # until --cert-file or one of its issuers expires
     silent: tuple[str, ...] = ()  # endpoints of the command line that did not answer
     skipped: list[Skipped] = field(default_factory=list)
 
@@ -149,7 +150,7 @@ async def gather(target: Target) -> Evidence:
             evidence = Evidence(observed, keyspace=target.keyspace)
             await asyncio.gather(
                 *(_node(rest, one, evidence) for one in found.members if one.name in observed.nodes),
-                *(ask(rest, evidence) for ask in (_settings, _keyspaces, _archives)),
+                *(ask(rest, evidence) for ask in (_settings, _keyspaces, _archives, _drains)),
                 _as_caller(target, rest, evidence),
             )
             alive = await probes
@@ -158,7 +159,7 @@ async def gather(target: Target) -> Evidence:
             await asyncio.gather(probes, return_exceptions=True)
     evidence.silent = tuple(url for url, answers in zip(target.endpoints, alive, strict=True) if not answers)
     if target.cert_file:
-        _own_certificate(Path(target.cert_file), evidence)
+        _own_certificate(Path(target.cert_file), target.ca_file, evidence)
     evidence.skipped += gaps(evidence.observed)
     _note_unread(evidence)
     return evidence
@@ -186,6 +187,15 @@ async def _archives(rest: Rest, evidence: Evidence) -> None:
     if order(evidence.observed.hello["version"]) >= order(SINCE[Feature.FAIRNESS]):  # before it, none exist
         checks = ("archive_behind", "archive_not_pruned", "archive_replaced")
         evidence.archives = await _get(rest, evidence, "/v1/archives", list[documents.Archive], checks) or []
+
+
+async def _drains(rest: Rest, evidence: Evidence) -> None:
+    async def ask(name: str) -> None:
+        if progress := await _get(rest, evidence, f"/v1/members/{name}/drain", documents.Drain, ("draining",)):
+            evidence.drains[name] = progress
+
+    if evidence.observed.beat["driver"]:
+        await asyncio.gather(*(ask(name) for name, node in evidence.observed.nodes.items() if node.row["draining"]))
 
 
 async def _as_caller(target: Target, rest: Rest, evidence: Evidence) -> None:
@@ -226,15 +236,15 @@ async def _credentials(rest: Rest, evidence: Evidence, caller: documents.Caller)
         evidence.skipped.append(Skipped(("credential",), why, remedy, accepted=True))
 
 
-def _own_certificate(path: Path, evidence: Evidence) -> None:
+def _own_certificate(path: Path, ca_file: str | None, evidence: Evidence) -> None:
     try:
-        from cryptography import x509
+        from kvstore.transport.certificates import validity_of
 
-        chain = x509.load_pem_x509_certificates(path.read_bytes())
+        validity = validity_of(path.read_bytes(), Path(ca_file).read_bytes() if ca_file else b"")
     except (ImportError, OSError, ValueError) as error:
         evidence.skipped.append(Skipped(("certificate",), f"{path} cannot be read: {error}", "check --cert-file"))
     else:
-        evidence.own_certificate_seconds = min(one.not_valid_after_utc.timestamp() for one in chain) - time.time()
+        evidence.own_certificate_seconds = validity.end.timestamp() - time.time()
 
 
 async def _node(rest: Rest, reached: Reached, evidence: Evidence) -> None:
