@@ -227,6 +227,7 @@ class Running(Struct):
 
 class TakingOff(Running):
     conf: int | None = None
+    warnings: list[str] = []
 
 
 class Seen(Struct):

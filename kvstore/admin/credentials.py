@@ -23,13 +23,15 @@ from kvstore.admin.keyspaces import KeyspaceAdmin
 from kvstore.admin.policy import PolicyAdmin
 from kvstore.admin.rpc import AdminCall, R
 from kvstore.base import documents
+from kvstore.base.documents.fields import warned
 from kvstore.base.errors import Conflict, Forbidden, Invalid, Timeout, Unavailable
 from kvstore.base.ids import META_SHARD
 from kvstore.base.limits import BATCH_OPERATIONS_MAX, KIB
 from kvstore.base.policy_document import CredentialEntry, NewCredential, PolicyDocument, TenantEntry
 from kvstore.base.versions import Feature
 from kvstore.meta import policy_edits as edits
-from kvstore.meta.policy import Credential, Policy, hash_token
+from kvstore.meta.policy import Credential, Policy, Tenant, hash_token
+from kvstore.recovery.findings import listing
 from kvstore.replica.environment import Environment
 
 TOKEN_PREFIX = "kvs_"  # recognizable by secret scanners, and never mistaken for a command-line option
@@ -136,8 +138,8 @@ class CredentialAdmin:
             self._environment.cluster_version.require(Feature.ETCD_LIMITS)
         credentials = [edits.from_entry(one) for one in document.credentials]
         # A large import takes several commits, so check all of it first.
-        merged = edits.add(await self._refresh(), credentials)
-        edits.set_limits(merged, document.tenants, await self._numbers())
+        old, numbers = await self._refresh(), await self._numbers()
+        merged = edits.set_limits(edits.add(old, credentials), document.tenants, numbers)
         if dry_run:
             return {"skipped": _skipped(merged, credentials)}
         skipped = []
@@ -145,7 +147,14 @@ class CredentialAdmin:
             skipped += (await self._commit(calls.add_credentials(entries=chunk))).skipped
         for limits in _chunks(document.tenants):
             await self._commit(calls.import_limits(entries=limits))
-        return {"skipped": skipped}
+        return {"skipped": skipped, **warned(self._import_effects(old, merged, numbers))}
+
+    def _import_effects(self, old: Policy, new: Policy, numbers: dict[str, int]) -> Iterator[str]:
+        added = [one for name, one in sorted(new.credentials.items()) if name not in old.credentials]
+        if valid := [one.name for one in added if not self._describe(one)["expired"]]:
+            yield f"these credentials are valid as they were saved, even if revoked or rotated since: {listing(valid)}"
+        for name, number in sorted(numbers.items()):
+            yield from edits.restrictions(name, old.tenants.get(number, Tenant()), new.tenants.get(number, Tenant()))
 
     def _require_authentication(self) -> None:
         if not self._environment.config.root_tokens:

@@ -20,6 +20,7 @@ from kvstore.admin.calls import META_SECONDS_MAX
 from kvstore.admin.peer_api import PeerClient
 from kvstore.admin.policy import PolicyAdmin
 from kvstore.base import documents
+from kvstore.base.documents.fields import warned
 from kvstore.base.errors import Invalid, KVError, NotFound, Timeout, Unavailable
 from kvstore.base.ids import DEFAULT_KEYSPACE, DEFAULT_KEYSPACE_NAME, META_SHARD
 from kvstore.host.driver import HostDriver
@@ -29,6 +30,7 @@ from kvstore.meta.keyspaces import keyspace_key, read_keyspaces
 from kvstore.meta.policy import Policy, Tenant
 from kvstore.operations import Delete
 from kvstore.placement.replica_gc import NAMED_MAX, is_leaderless
+from kvstore.recovery.findings import listing
 from kvstore.router.router import ShardRouter
 from kvstore.state.shard import ShardState
 
@@ -58,18 +60,20 @@ class KeyspaceDeletion:
 
     # -- on any node -------------------------------------------------------------------------------------------------
 
-    async def delete(self, name: str) -> documents.KeyspaceName:
+    async def delete(self, name: str) -> documents.KeyspaceDeleted:
         """Return the name and number of the deleted keyspace. Raises KVError."""
         if name == DEFAULT_KEYSPACE_NAME:
             raise Invalid("the default keyspace cannot be deleted; to empty it, run kvctl delete-range --all")
-        await self._policy.refresh(META_SECONDS_MAX)  # refuses until every member supports deletion
+        policy = await self._policy.refresh(META_SECONDS_MAX)  # refuses until every member supports deletion
         keyspace = await self._node.at_leader(META_SHARD, calls.resolve_keyspace(name=name))
         try:
             await self._node.at_leader(META_SHARD, calls.delete_keyspace(name=name, number=keyspace.number))
         except Unavailable as error:  # also stands for a lost response
             raise Timeout(f"{error.message}; the keyspace may have been deleted") from None
         self._apply({keyspace.number})
-        return {"name": name, "number": keyspace.number}
+        holders = sorted(key for key, one in policy.credentials.items() if name in (to.keyspace for to in one.grants))
+        lost = f"the grants of {listing(holders)} on {name} are deleted too, even if the keyspace is created again"
+        return {"name": name, "number": keyspace.number, **warned([lost] if holders else [])}
 
     def _on_policy(self) -> None:
         if self._policy.cache.current is not None:

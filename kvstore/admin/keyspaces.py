@@ -117,7 +117,7 @@ class KeyspaceAdmin:
         policy = self._policy.cache.current
         return policy is not None and policy.tenants.get(number, Tenant()).etcd
 
-    async def delete(self, name: str) -> documents.KeyspaceName:
+    async def delete(self, name: str) -> documents.KeyspaceDeleted:
         return await self.deletion.delete(name)
 
     async def find(self, name: str) -> int:

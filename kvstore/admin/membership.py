@@ -20,6 +20,7 @@ from kvstore.admin.placement import PlacementAdmin
 from kvstore.admin.removal import RemovalCheck
 from kvstore.admin.replacement import ReplacementAdmin
 from kvstore.base import documents
+from kvstore.base.documents.fields import Warned, warned
 from kvstore.base.errors import (
     Conflict,
     DuplicateName,
@@ -237,7 +238,7 @@ class MembershipAdmin:
     async def _remove_node_here(
         self, *, name: str, node_id: str | None = None, force: bool = False
     ) -> documents.MemberRemoved:
-        """Idempotent: a retry returns the same result."""
+        """Idempotent: a retry returns the same result, without the warnings."""
         await self.bind_founders()
         async with self._removing:
             records = await self._current_records()
@@ -249,8 +250,8 @@ class MembershipAdmin:
                 if not gone:
                     raise NotFound(f"there is no member {name}")
                 return {"removed": name, "node_id": gone[-1]}
-            await self._remove(records, [known], force=force)
-            return {"removed": name, "node_id": known.record.node}
+            effects = await self._remove(records, [known], force=force)
+            return {"removed": name, "node_id": known.record.node, **effects}
 
     async def _remove_host_here(
         self, *, name: str, node_id: str | None = None, force: bool = False
@@ -266,10 +267,10 @@ class MembershipAdmin:
                 raise NotFound(f"there is no host {name!r}")
             if node_id is not None and all(one.record.node != node_id for one in members):
                 raise Conflict(f"node {node_id} is not on host {name!r}")
-            await self._remove(records, members, host=name, force=force)
-            return {"removed": name, "nodes": [one.record.name for one in members]}
+            effects = await self._remove(records, members, host=name, force=force)
+            return {"removed": name, "nodes": [one.record.name for one in members], **effects}
 
-    async def _remove(self, records: Records, members: list[Member], host: str = "", *, force: bool) -> None:
+    async def _remove(self, records: Records, members: list[Member], host: str = "", *, force: bool) -> Warned:
         """Remove all of these members, or none."""
         if len(members) == len(records.members):
             raise Invalid(f"the last {'host' if host else 'member'} cannot be removed")
@@ -284,9 +285,11 @@ class MembershipAdmin:
             removed.add(node)
             writes.append(Cas(0, member_key(name), None, member.revision))
             writes += [Delete(0, draining_key(name)), Put(0, removed_key(node), name.encode())]
+        effects = self._placement.removal_effects([one.record.node for one in members])
         await self._node.write_meta(Batch(0, writes))
         for member in members:
             self._gossip.declare_left(member.record.node)
+        return warned(effects)
 
     async def _current_records(self) -> Records:
         """Read the records linearizably. A newly elected or deposed leader may have stale records, and a node that

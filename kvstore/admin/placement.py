@@ -20,6 +20,7 @@ from kvstore.admin.catch_up import CatchUp
 from kvstore.admin.keyspaces import KeyspaceAdmin
 from kvstore.admin.rpc import AdminCall, R
 from kvstore.base import documents
+from kvstore.base.documents.fields import warned
 from kvstore.base.errors import Invalid, KVError, NotFound, NotLeader, Unavailable
 from kvstore.base.ids import META_SHARD
 from kvstore.base.versions import Feature
@@ -37,14 +38,18 @@ from kvstore.meta.keyspaces import KeyspaceRecord
 from kvstore.meta.members import MemberRecord
 from kvstore.meta.settings import DEFAULTS, NAMES
 from kvstore.operations import Batch, Cas, Delete, Get, Put
+from kvstore.placement import forecast
 from kvstore.placement.execution.replica_change import ReplicaChange
 from kvstore.placement.large_groups import LargeGroups
+from kvstore.placement.model.observed import Health
 from kvstore.placement.model.safety import Standby, relies_on
+from kvstore.placement.model.view import View
 from kvstore.placement.reports import Answer, ShardReport, pack, report_shard, unpack_node, unpack_shard
 from kvstore.placement.service import PlacementService
 
 CATCH_UP_SECONDS_MAX = 5.0  # per request: the operator may be cancelled while a snapshot is still being sent
 SETTINGS_MAX = 100  # per request
+NO_FORECAST = "the placement driver has just started, so the effect on the shards is not known; run kvctl doctor later"
 
 _Running = TypeVar("_Running", bound=calls.Running)
 
@@ -108,11 +113,11 @@ class PlacementAdmin:
     async def keep_in_place(self, shard: int) -> None:
         await self._at_driver(calls.keep_in_place(shard=shard))
 
-    async def take_off(self, shard: int, node: str) -> tuple[bool, int | None]:
+    async def take_off(self, shard: int, node: str) -> tuple[bool, int | None, list[str]]:
         """Move the replica to another node if possible, and wait for the move. Raises Unavailable.
 
-        Returns (replaced, conf). `replaced` is False if no node can take the replica or it is surplus. `conf`, if
-        known, is the membership epoch on which that decision was based.
+        Returns (replaced, conf, warnings). `replaced` is False if no node can take the replica or it is surplus.
+        `conf`, if known, is the membership epoch on which that decision was based.
         """
         try:
             begun, answer = await self._await_operator(
@@ -121,8 +126,8 @@ class PlacementAdmin:
         except Invalid:
             if self._host.environment.cluster_version.at_least("0.2.0"):
                 raise
-            return False, None  # older drivers lack this operation
-        return begun, answer.conf
+            return False, None, []  # older drivers lack this operation
+        return begun, answer.conf, answer.warnings
 
     async def merge_apart(self, source: int, target: int) -> None:
         """Move the source's replicas to the target's nodes, then merge the shards. Raises Unavailable."""
@@ -156,9 +161,10 @@ class PlacementAdmin:
         """Start moving all leaders and replicas off a node, or off every node of a host, and return the progress."""
         await self._at_driver(calls.drain(name=name, host=host and self.require_hosts()))
         try:
-            return await self.drain_progress(name, host=host)
+            progress = await self.drain_progress(name, host=host)
         except Unavailable as error:
             raise Unavailable(f"the drain has started, but {error.message}", definite=False) from None
+        return progress if progress["ready"] else progress | {"warnings": [NO_FORECAST]}
 
     async def undrain(self, name: str, *, host: bool = False) -> documents.DrainEnded:
         return await self._at_driver(calls.undrain(name=name, host=host and self.require_hosts()))
@@ -219,8 +225,15 @@ class PlacementAdmin:
 
     async def _take_off_here(self, *, shard: int, node: str, operator: int) -> calls.TakingOff:
         member = self._node.led_records().named(node)  # `node` may also be the id of a former member
-        begun, conf = self.placement_service.driver.take_off(shard, member.record.node if member else node, operator)
-        return calls.TakingOff(begun, conf)
+        driver, node_id = self.placement_service.driver, member.record.node if member else node
+        begun, conf = driver.take_off(shard, node_id, operator)
+        known = driver.view.shards.get(shard)
+        if begun or known is None or node_id not in known.voters or len(known.voters) > driver.view.wanted(known):
+            return calls.TakingOff(begun, conf)
+        left = f"{len(known.voters) - 1} of {driver.view.wanted(known)} replicas"
+        return calls.TakingOff(
+            begun, conf, [f"no other node can take over, so shard {shard} has {left} until repaired"]
+        )
 
     async def _merge_apart_here(self, *, shard: int, target: int, operator: int) -> calls.Running:
         return calls.Running(self.placement_service.driver.merge(shard, target, operator))
@@ -250,7 +263,31 @@ class PlacementAdmin:
         standby = standby_of(pulses, {*service.down_now(), *silent}, lagging)
         draining = nodes.keys() <= set(service.desired().draining.values())
         progress = service.driver.drain_progress(*nodes, standby=standby)
-        return progress | {"node": name, "nodes": list(nodes.values()), "draining": draining}
+        progress |= {"node": name, "nodes": list(nodes.values()), "draining": draining}
+        if not (draining and progress["ready"]):
+            return progress
+        view, scenario = service.driver.view, self._scenario()
+        obstacle = forecast.drain_obstacle(view, scenario, nodes)
+        warnings = [f"the drain of {name} cannot finish: {obstacle}"] if obstacle else []
+        warnings += forecast.departure_effects(view, scenario, nodes)
+        return {**progress, "stuck": obstacle is not None, **warned(warnings)}
+
+    def _scenario(self) -> forecast.Scenario:
+        service = self.placement_service
+        return forecast.Scenario.of(service.driver.view, service.desired(), self._node.led_records().removed)
+
+    def _forecast(self, ask: Callable[[View, forecast.Scenario], list[str]]) -> list[str]:
+        """Never raises, because the changes that it describes do not need the driver."""
+        with contextlib.suppress(KVError):
+            if self.placement_service.driver.ready:
+                return ask(self.placement_service.driver.view, self._scenario())
+        return [NO_FORECAST]
+
+    def removal_effects(self, nodes: Collection[str]) -> list[str]:
+        """What the shards will lose if these nodes (ids) are removed."""
+        return self._forecast(
+            lambda view, now: forecast.departure_effects(view, now.where(nodes, Health.REMOVED), nodes)
+        )
 
     def check_removal(self, member: MemberRecord, removed: Collection[str], host: str = "") -> None:
         """Raise Invalid if removing this live node, which makes it exit, would cost a shard its majority.
@@ -321,8 +358,15 @@ class PlacementAdmin:
                 writes.append(Delete(0, setting_key(key)))
             else:
                 writes.append(Put(0, setting_key(key), encode_setting(checked_setting(key, value))))
+        old = self.placement_service.desired()
         await self._node.write_meta(Batch(0, writes))
-        return await self._settings_here()
+        settings = await self._settings_here()
+        if not any(name.startswith(("replication_factor", "disk_used_max")) for name in changes):
+            return settings
+        warnings = self._forecast(
+            lambda view, now: forecast.effects(view, forecast.Scenario(now.nodes, old.thresholds, old.factors), now)
+        )
+        return {**settings, **warned(warnings)}
 
     def _key_of(self, name: str) -> str:
         """Return a setting's stored name, which identifies a keyspace by number instead of by name."""

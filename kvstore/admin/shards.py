@@ -17,6 +17,7 @@ from kvstore.admin.merges import MergeAdmin
 from kvstore.admin.placement import PlacementAdmin
 from kvstore.admin.status import base64_text, escaped_text
 from kvstore.base import documents
+from kvstore.base.documents.fields import warned
 from kvstore.base.errors import (
     Conflict,
     Invalid,
@@ -85,9 +86,10 @@ class ShardAdmin:
             await self._route_of(shard)
         attempts = 0
         while True:
-            replaced, conf = await self._placement.take_off(shard, node)
+            replaced, conf, warnings = await self._placement.take_off(shard, node)
             try:
-                return await self._node.at_leader(shard, calls.remove_replica(shard=shard, node=node, conf=conf))
+                removed = await self._node.at_leader(shard, calls.remove_replica(shard=shard, node=node, conf=conf))
+                return {**removed, **warned(warnings)}
             except NotFound:
                 if replaced:
                     return {"shard": shard, "removed": node}

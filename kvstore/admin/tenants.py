@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from functools import partial
 
 from msgspec.structs import replace
@@ -13,6 +13,7 @@ from kvstore.admin.policy import PolicyAdmin
 from kvstore.admin.tenant_reports import TenantReports
 from kvstore.admin.tenant_usage import Meter
 from kvstore.base import documents
+from kvstore.base.documents.fields import warned
 from kvstore.base.errors import Invalid, NotFound, Overloaded, Timeout, Unavailable
 from kvstore.base.ids import META_SHARD
 from kvstore.base.policy_document import ETCD_LIMITS, FIXED_SETTINGS
@@ -20,7 +21,7 @@ from kvstore.base.rate_limit import Throttle
 from kvstore.base.versions import Feature
 from kvstore.meta.keyspaces import numbers_of, read_keyspaces
 from kvstore.meta.policy import Alarm, AlarmKind, Policy, Tenant
-from kvstore.meta.policy_edits import with_settings
+from kvstore.meta.policy_edits import restrictions, with_settings
 from kvstore.replica.environment import Environment
 
 ALARMS_MAX = 32  # per keyspace
@@ -100,10 +101,10 @@ class TenantAdmin:
     async def _update_here(self, *, name: str, changes: dict[str, int]) -> documents.KeyspaceLimits:
         if changes.keys() & FIXED_SETTINGS:
             raise Invalid("kind and long_keys are fixed when a keyspace is created")
-        number, disarm = 0, changes.pop("disarm", False)
+        number, old, disarm = 0, Tenant(), changes.pop("disarm", False)
 
         def edit(policy: Policy) -> Policy:
-            nonlocal number
+            nonlocal number, old
             state = self._node.led(META_SHARD).state
             assert state is not None
             number = numbers_of(read_keyspaces(state)).get(name, 0)
@@ -115,7 +116,9 @@ class TenantAdmin:
             return replace(policy, tenants={key: one for key, one in tenants.items() if one != Tenant()})
 
         policy = await self._policy.change(edit)
-        return {"name": name, "number": number, **_settings(policy.tenants.get(number, Tenant()))}
+        new = policy.tenants.get(number, Tenant())
+        effects = [*restrictions(name, old, new), *_exceeded(name, old, new, self.reports.meters[number])]
+        return {"name": name, "number": number, **_settings(new), **warned(effects)}
 
     def alarms(self, number: int) -> tuple[Alarm, ...]:
         return self.reports.tenants().get(number, Tenant()).alarms
@@ -162,6 +165,15 @@ class TenantAdmin:
 
     def _by_keyspace(self, value: Callable[[Tenant, Meter], float]) -> dict[str, float]:
         return {name: value(*self._lookup(number)) for name, number in self._numbers().items()}
+
+
+def _exceeded(name: str, old: Tenant, new: Tenant, meter: Meter) -> Iterator[str]:
+    """The new limits that the keyspace has already reached."""
+    used, rate = meter.usage.used_bytes, meter.usage.admitted_rate
+    if new.quota_bytes != old.quota_bytes and 0 < new.quota_bytes <= used:
+        yield f"keyspace {name} holds {used:,} bytes, which fills the quota, so writes that add data are refused"
+    if new.rate_limit != old.rate_limit and 0 < new.rate_limit < rate:
+        yield f"keyspace {name} serves {rate:,.0f} operations per second, so those beyond the new limit are refused"
 
 
 def _settings(tenant: Tenant) -> documents.KeyspaceSettings:

@@ -13,6 +13,7 @@ import random
 from collections.abc import Awaitable, Callable
 from contextlib import AbstractContextManager, nullcontext, suppress
 from dataclasses import dataclass, replace
+from datetime import timedelta
 from functools import partial
 from typing import Any, TypeVar
 
@@ -200,6 +201,8 @@ class Follower:
         assert claim.manifest is not None
         if newest is None:
             logger.info("beginning a new archive")
+        elif not guest:
+            _warn_of_less(self._options, newest)
         shared.grace_ms = claim.manifest.grace_ms
         if shared.latest_ms > shared.now_ms() + CLOCK_WARNING_MS:
             logger.warning("the clock is behind the archive; cuts are labelled %s", format_ms(shared.latest_ms))
@@ -689,6 +692,16 @@ class Follower:
 
 def _usual_lag_ms(manifest: ClusterManifest | None) -> int | None:
     return manifest.usual_lag_ms if manifest and manifest.format >= cuts.LINEAGE_FORMAT else None
+
+
+def _warn_of_less(options: Options, stored: ClusterManifest) -> None:
+    """Say so if these options protect less than the archive's have."""
+    assert options.retain is not None
+    if int(options.retain * 1_000) < stored.retain_ms:
+        new, old = timedelta(seconds=options.retain), timedelta(milliseconds=stored.retain_ms)
+        logger.warning("the retention falls from %s to %s, so older cuts will be deleted", old, new)
+    if options.only and not (stored.only and set(stored.only) <= set(options.only)):
+        logger.warning("keyspaces other than %s are no longer archived", ", ".join(options.only))
 
 
 def _continuing(options: Options, newest: ClusterManifest | None, *, guest: bool) -> Options:

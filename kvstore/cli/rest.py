@@ -2,6 +2,7 @@
 
 Invariant: a mutating request moves to the next endpoint only if it could not connect or got a definite UNAVAILABLE, so
            it never takes effect twice.
+Invariant: the warnings in the answer to a change reach stderr, whichever command made it.
 Invariant: a report waits for a slow node, but not for a frozen one (`Report`).
 Invariant: every HTTP session of kvctl comes from `Rest.session`, and every URL of a discovered node from `Rest.url`.
 """
@@ -23,6 +24,7 @@ from kvstore.base.tasks import Tasks
 from kvstore.cli import failure
 from kvstore.cli.failure import CommandFailed
 from kvstore.cli.freeze_watch import FOR_REPORTS, PROBE_SECONDS, FreezeWatch
+from kvstore.cli.render import warn
 from kvstore.client.connection import disconnect_hint
 from kvstore.client.credentials import Credentials, tls_problem
 from kvstore.client.network.tcp import ClosingConnector
@@ -51,6 +53,7 @@ class Rest:
         self.endpoints = self._given = endpoints  # tried in this order
         self._timeout = aiohttp.ClientTimeout(total=timeout, sock_connect=min(timeout, CONNECT_SECONDS))
         self._session: aiohttp.ClientSession | None = None
+        self._warned: set[str] = set()
         self.freezes = FreezeWatch()
 
     async def __aenter__(self) -> Self:
@@ -184,6 +187,14 @@ class Rest:
         except (aiohttp.ClientError, TimeoutError, OSError) as error:
             raise NotReached(describe(error)) from error
 
+    def warn_of(self, answer: object) -> None:
+        """Print those of the answer's warnings that are new."""
+        warnings = answer.get("warnings") if isinstance(answer, dict) else None
+        for text in map(str, warnings if isinstance(warnings, list) else ()):
+            if text not in self._warned:
+                self._warned.add(text)
+                warn(text)
+
     @overload
     async def change(self, method: str, path: str, body: Any = None) -> Any: ...
     @overload
@@ -210,7 +221,9 @@ class Rest:
                     data=data,
                     headers={} if body is None else {"Content-Type": "application/json"},
                 ) as response:
-                    return await read_answer(response, kind, reading=reading)
+                    answer = await read_answer(response, kind, reading=reading)
+                self.warn_of(answer)
+                return answer
             except CommandFailed as failed:
                 if not is_unavailable(failed):
                     raise

@@ -6,7 +6,7 @@ Invariant: a token hash belongs to at most one credential.
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Iterator, Mapping
 from typing import Any
 
 import msgspec
@@ -130,6 +130,18 @@ def set_limits(policy: Policy, entries: Iterable[TenantEntry], numbers: Mapping[
         changes = {field: value for field, value in settings_of(entry).items() if field not in kept}
         tenants[number] = with_settings(entry.keyspace, old, changes)
     return replace(policy, tenants=tenants)
+
+
+def restrictions(name: str, old: Tenant, new: Tenant) -> Iterator[str]:
+    """What a keyspace's applications lose by its new settings, whatever its usage."""
+    if new.suspended and not old.suspended:
+        yield f"keyspace {name} refuses reads, writes and renewals, so any leases will expire with their keys and locks"
+    if old.history_seconds and not new.history_seconds:
+        yield f"the history of keyspace {name} is discarded, so past reads, rewinds and resumed watches will fail"
+    elif new.history_seconds < old.history_seconds or (new.history_seconds and new.history_bytes < old.history_bytes):
+        yield f"keyspace {name} discards history beyond the new limit, which watches, past reads and rewinds then lack"
+    if new.max_txn_ops < old.max_txn_ops or new.max_request_bytes < old.max_request_bytes:
+        yield f"keyspace {name} now refuses etcd requests of a size that it accepted before"
 
 
 def limits_by_name(policy: Policy, numbers: Mapping[str, int]) -> tuple[TenantEntry, ...]:

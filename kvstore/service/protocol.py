@@ -296,7 +296,7 @@ class KeyspaceActions(Protocol):
     ) -> documents.KeyspaceDone:
         """Raises Conflict if it exists with another factor."""
 
-    async def delete(self, name: str) -> documents.KeyspaceName:
+    async def delete(self, name: str) -> documents.KeyspaceDeleted:
         """Raises NotFound, or Invalid for the default keyspace."""
 
 

@@ -75,7 +75,7 @@ operators {} {"operators":[OPERATOR]}
 cancel_operator {"operator":1} OPERATOR
 scatter {"shards":[2],"keyspace":null} {"shards":[2],"operators":[]}
 keep_in_place {"shard":2} {}
-take_off {"shard":2,"node":"n","operator":0} {"operator":0,"conf":null}
+take_off {"shard":2,"node":"n","operator":0} {"operator":0,"conf":null,"warnings":[]}
 merge_apart {"shard":3,"target":2,"operator":0} {"operator":1}
 drain {"name":"n"} {"draining":"n"}
 undrain {"name":"n"} {"draining":null,"node":"n"}

@@ -74,8 +74,9 @@ async def test_an_import_is_checked_first_and_may_exceed_one_batch():
         await admin.import_policy(PolicyDocument((*many, CredentialEntry("x", token_hash="0" * 64))), dry_run=False)
     await admin.import_policy(document, dry_run=True)
     assert meta.policy == Policy()
-    for _ in range(2):
-        assert await admin.import_policy(document, dry_run=False) == {"skipped": []}
+    for effects in (2, 0):  # the credentials and the suspension, and then nothing new
+        answer = await admin.import_policy(document, dry_run=False)
+        assert (answer["skipped"], len(answer.get("warnings", ()))) == ([], effects)
         assert await admin.export_policy() == document
 
 

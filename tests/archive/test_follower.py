@@ -298,6 +298,21 @@ async def test_only_the_chosen_keyspaces_are_followed(world):
 
 
 @in_virtual_time
+async def test_options_that_protect_less_are_named(world, caplog):
+    for options, said in (
+        ({"retain": 2 * HOUR}, []),
+        ({"retain": 3 * HOUR}, []),
+        ({"retain": HOUR}, ["the retention falls from 3:00:00 to 1:00:00, so older cuts will be deleted"]),
+        ({"only": ("shop",)}, ["keyspaces other than shop are no longer archived"]),
+        ({"only": ("shop",)}, []),
+        ({}, []),
+    ):
+        caplog.clear()
+        await world.started(**options)
+        assert [one.message for one in caplog.records if one.levelname == "WARNING"] == said
+
+
+@in_virtual_time
 async def test_a_location_with_other_files_is_refused(world):
     world.store.files["manifest.json"] = b"{}"
     with pytest.raises(NotAnArchive, match=r"manifest\.json"):

@@ -384,6 +384,7 @@ async def test_a_removal_may_be_repeated(cluster: LocalCluster) -> None:
     await _all_known(cluster)
     await cluster.kill("n3")
     first = await cluster.nodes["n1"].admin.remove_node("n3")
+    assert first.pop("warnings")
     assert await cluster.nodes["n2"].admin.remove_node("n3") == first
     assert await cluster.nodes["n2"].admin.remove_node("n3", first["node_id"]) == first
     with pytest.raises(NotFound):

@@ -57,7 +57,7 @@ TYPES: dict[str, Any] = {
     "KeyspaceDone": documents.KeyspaceDone,
     "LimitsBody": LimitsBody,
     "KeyspaceLimits": documents.KeyspaceLimits,
-    "KeyspaceDeleted": documents.KeyspaceName,
+    "KeyspaceDeleted": documents.KeyspaceDeleted,
     "RestoreMark": documents.RestoreMark,
     "Archives": list[documents.Archive],
     "ArchiveDone": documents.ArchiveDone,

@@ -2,7 +2,7 @@
 
 from typing import Annotated, NotRequired, TypedDict, get_args
 
-from kvstore.base.documents.fields import Base64, about, one_of, schema
+from kvstore.base.documents.fields import Base64, Warned, about, one_of, schema
 from kvstore.base.policy_document import GRANTS_MAX, Access, Name, Role
 
 UnixMs = Annotated[int | None, about("Unix time in milliseconds.")]
@@ -48,5 +48,5 @@ class Revoked(TypedDict):
     revoked: bool
 
 
-class PolicyImported(TypedDict):
+class PolicyImported(Warned):
     skipped: list[str]

@@ -5,7 +5,7 @@ that a later release adds.
 """
 
 from collections.abc import Iterable
-from typing import Annotated, Any, TypeVar, cast
+from typing import Annotated, Any, NotRequired, TypedDict, TypeVar, cast
 
 import msgspec
 from msgspec import Meta
@@ -42,6 +42,19 @@ def between(low: int, high: int, text: str | None = None) -> Meta:
 Count = Annotated[int, schema(minimum=0)]
 Amount = Annotated[float, schema(minimum=0)]
 Base64 = Annotated[str, schema(contentEncoding="base64")]
+
+
+class Warned(TypedDict):
+    """The answer to a change that may weaken the cluster or an application's access. kvctl prints the warnings."""
+
+    warnings: NotRequired[
+        Annotated[list[str], since("0.6", "Effects on safety or access, if there are any; for people.", always=False)]
+    ]
+
+
+def warned(warnings: Iterable[str]) -> Warned:
+    said = list(warnings)
+    return {"warnings": said} if said else {}
 
 
 def checked(value: Any, kind: type[T]) -> T:

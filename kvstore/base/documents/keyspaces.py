@@ -2,7 +2,7 @@
 
 from typing import Annotated, NotRequired, TypedDict, get_args
 
-from kvstore.base.documents.fields import Amount, Count, about, between, one_of, schema, since
+from kvstore.base.documents.fields import Amount, Count, Warned, about, between, one_of, schema, since
 from kvstore.base.limits import ETCD_REQUEST_BYTES_MAX, ETCD_REQUEST_BYTES_MIN, ETCD_TXN_OPERATIONS_MAX
 from kvstore.base.policy_document import DURATION_SECONDS_MAX, Kind
 
@@ -24,6 +24,10 @@ REQUEST_BYTES = between(
 class KeyspaceName(TypedDict):
     name: str
     number: Count
+
+
+class KeyspaceDeleted(KeyspaceName, Warned):
+    pass
 
 
 class KeyspaceRecord(KeyspaceName):
@@ -58,7 +62,7 @@ class KeyspaceSettings(TypedDict, total=False):
     max_request_bytes: Annotated[int, since("0.6", always=False), REQUEST_BYTES]
 
 
-class KeyspaceLimits(KeyspaceName, KeyspaceSettings):
+class KeyspaceLimits(KeyspaceName, KeyspaceSettings, Warned):
     pass
 
 

@@ -2,7 +2,7 @@
 
 from typing import Annotated, NotRequired, TypedDict
 
-from kvstore.base.documents.fields import Amount, Count, about, one_of, since
+from kvstore.base.documents.fields import Amount, Count, Warned, about, one_of, since
 
 
 class Member(TypedDict):
@@ -44,12 +44,12 @@ class Joined(TypedDict):
     name: str
 
 
-class MemberRemoved(TypedDict):
+class MemberRemoved(Warned):
     removed: str
     node_id: str
 
 
-class HostRemoved(TypedDict):
+class HostRemoved(Warned):
     removed: str
     nodes: Annotated[list[str], about("Empty if an earlier request has removed them.")]
 
@@ -89,7 +89,7 @@ class BlockedShard(TypedDict):
     reason: str
 
 
-class Drain(TypedDict):
+class Drain(Warned):
     node: str
     draining: bool
     ready: Annotated[bool, about("False while a new placement driver collects node reports.")]
@@ -110,6 +110,9 @@ class Drain(TypedDict):
         Annotated[bool, since("0.4", "Whether every shard keeps a majority if these nodes stop now.", always=False)]
     ]
     needed_by: NotRequired[Annotated[list[Count], since("0.4", "Up to ten shards that would not.", always=False)]]
+    stuck: NotRequired[
+        Annotated[bool, since("0.6", "It cannot finish by itself. The first warning has the ways out.", always=False)]
+    ]
 
 
 class DrainEnded(TypedDict):
@@ -124,5 +127,5 @@ class Setting(TypedDict):
     changed: bool
 
 
-class Settings(TypedDict):
+class Settings(Warned):
     settings: list[Setting]

@@ -2,7 +2,7 @@
 
 from typing import Annotated, NotRequired, TypedDict, final
 
-from kvstore.base.documents.fields import Base64, Count, about, one_of, since
+from kvstore.base.documents.fields import Base64, Count, Warned, about, one_of, since
 
 
 class Epoch(TypedDict):
@@ -112,7 +112,7 @@ class ReplicaAdded(TypedDict):
     added: str
 
 
-class ReplicaRemoved(TypedDict):
+class ReplicaRemoved(Warned):
     shard: Count
     removed: str
 

@@ -20,7 +20,7 @@ from kvstore.base.limits import ETCD_REQUEST_BYTES_MAX, ETCD_TXN_OPERATIONS_MAX,
 from kvstore.base.policy_document import ETCD_LIMITS, HISTORY_UNLIMITED, KIND_DEFAULTS
 from kvstore.cli.durations import parse_seconds
 from kvstore.cli.failure import CommandFailed
-from kvstore.cli.render import bytes_text, duration_text, note, print_json, print_table
+from kvstore.cli.render import bytes_text, duration_text, note, print_json, print_table, warn
 from kvstore.cli.target import Target, kvctl_command, run, target_of, target_options
 from kvstore.cli.threads import confirm
 
@@ -274,6 +274,10 @@ async def create(
                 failed.hint = "kvctl keyspaces shows its settings"
             raise
     _note_older_tools(body)
+    if answer["created"] and answer["replication_factor"] == 1:
+        warn(f"with 1 replica, each shard of keyspace {name} stops with its node, and is lost with its disk")
+    elif answer["created"] and answer["replication_factor"] == 2:
+        warn(f"with 2 replicas, each shard of keyspace {name} stops if either of its nodes fails")
     if target.json:
         print_json(answer)
     else:
@@ -290,9 +294,9 @@ async def delete(target: Target, name: str, yes: bool) -> None:
     The name can be used again at once. The default keyspace cannot be deleted.
     """
     if not yes:
-        await confirm(f"Permanently delete keyspace {name!r} and all its keys?")
+        await confirm(f"Permanently delete keyspace {name!r} with all its keys, limits and grants?")
     async with target.rest(seconds=CHANGE_SECONDS) as rest:
-        answer = await rest.change("DELETE", f"/v1/keyspaces/{quote(name, safe='')}", kind=documents.KeyspaceName)
+        answer = await rest.change("DELETE", f"/v1/keyspaces/{quote(name, safe='')}", kind=documents.KeyspaceDeleted)
     if target.json:
         print_json(answer)
     else:

@@ -17,7 +17,7 @@ import msgspec
 from kvstore.base import documents
 from kvstore.cli import failure
 from kvstore.cli.failure import CommandFailed
-from kvstore.cli.render import bytes_text, duration_text, note, print_json, print_table
+from kvstore.cli.render import bytes_text, duration_text, note, print_json, print_table, warn
 from kvstore.cli.rest import Rest
 from kvstore.cli.target import NumberRange, Target, kvctl_command, run, target_of, target_options
 
@@ -79,6 +79,8 @@ async def cancel(target: Target, operator: int) -> None:
     """Cancel an operator. Completed steps are not undone, but unneeded learners are removed."""
     async with target.rest(seconds=CHANGE_SECONDS) as rest:
         answer = await rest.change("DELETE", f"/v1/operators/{operator}", kind=documents.Operator)
+    if answer["kind"] == "repair":
+        warn(f"shard {answer['shard']} stays unrepaired until placement tries again, after rest_seconds")
     if target.json:
         print_json(answer)
     else:
@@ -217,6 +219,8 @@ async def drain(target: Target, name: str, host: bool, wait: bool, wait_max: flo
 
     The node remains a member and keeps serving requests, but receives no replicas until `kvctl node undrain`. Clients
     see no errors. With --wait, exits with 1 if --wait-max runs out, and with 4 if the drain is cancelled.
+
+    A drain that cannot finish names the ways out, and continues by itself once you have taken one.
     """
     path = f"{path_of(name, host=host)}/drain"
     if wait_max is not None and not wait:
@@ -238,7 +242,7 @@ async def _watch(
     target: Target, rest: Rest, path: str, progress: documents.Drain, *, seconds_max: float | None
 ) -> documents.Drain:
     """Poll until the drain completes, retrying through placement driver failovers."""
-    reported = ""
+    reported = problem = ""
     until = time.monotonic() + (float("inf") if seconds_max is None else seconds_max)
     while not progress["done"]:
         if time.monotonic() >= until:
@@ -248,7 +252,9 @@ async def _watch(
                 hint="the drain continues; cancel it with kvctl node undrain NAME",
                 fields={"progress": progress},
             )
-        text = _progress_text(progress)
+        text = problem or _progress_text(progress)
+        if progress.get("stuck") and not problem:
+            text += "\n  waiting until you add a node or take another way out; Ctrl-C ends the wait, but not the drain"
         if text != reported and not target.json:
             note(text)
             reported = text
@@ -258,7 +264,10 @@ async def _watch(
         except CommandFailed as failed:
             if failed.code not in TRANSIENT:
                 raise
+            problem = f"the progress is unknown, still trying: {failed.message}"
             continue
+        problem = ""
+        rest.warn_of(progress)
         if not progress["draining"]:
             hint = "restart it with kvctl node drain NAME"
             raise CommandFailed("CONFLICT", "the drain was cancelled", hint=hint, exit_code=failure.CONFLICT)

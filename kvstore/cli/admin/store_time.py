@@ -11,9 +11,10 @@ import click
 from kvstore.base import documents
 from kvstore.base.versions import SINCE, Feature
 from kvstore.cli import failure
+from kvstore.cli.backups.restore_scope import SAME_OFFSET_MS
 from kvstore.cli.durations import parse_seconds
 from kvstore.cli.failure import CommandFailed
-from kvstore.cli.render import duration_text, print_json
+from kvstore.cli.render import duration_text, print_json, warn
 from kvstore.cli.rest import Rest
 from kvstore.cli.target import Target, kvctl_command, run, target_of, target_options
 
@@ -74,7 +75,13 @@ async def correct(target: Target, offset: int | None) -> None:
     """
     query = "" if offset is None else f"?offset_ms={offset * 1_000}"
     async with _asking(target.rest(seconds=CORRECT_SECONDS)) as rest:
+        shift_ms = 0
+        if offset is not None:
+            shift_ms = offset * 1_000 - (await rest.get("/v1/routes", documents.Routes)).get("time_offset_ms", 0)
         _print(target, await rest.change("POST", f"/v1/time/correct{query}", kind=documents.StoreTime))
+    if abs(shift_ms) > SAME_OFFSET_MS:
+        how = f"{duration_text(abs(shift_ms) / 1_000)} {'earlier' if shift_ms > 0 else 'later'}"
+        warn(f"the workflow timers, queue delays and claims that are stored now will end {how}")
 
 
 def _print(target: Target, state: documents.StoreTime) -> None:

@@ -5,24 +5,29 @@ Invariant: without -o json, a new token is the only text on stdout, so it can be
 
 from __future__ import annotations
 
+import asyncio
 import os
 import time
+from contextlib import suppress
+from dataclasses import replace
 from typing import Any, TypeVar, cast, get_args
 
 import click
 import msgspec
 
 from kvstore.base import documents
+from kvstore.base.errors import KVError
 from kvstore.base.policy_document import Access, GrantEntry, check_credential_name
 from kvstore.cli import failure
 from kvstore.cli.durations import parse_seconds
 from kvstore.cli.failure import CommandFailed
 from kvstore.cli.records import readable
-from kvstore.cli.render import note, print_json, print_table
+from kvstore.cli.render import counted, note, print_json, print_table, warn
 from kvstore.cli.shard_routes import field_bytes
 from kvstore.cli.target import Target, kvctl_command, target_options
 
 CHANGE_SECONDS = 40.0  # longer than the node's own retries
+LOOK_SECONDS = 3.0  # for each look at what a change affects, which must neither hold it up nor fail it
 
 T = TypeVar("T")
 
@@ -133,7 +138,10 @@ async def list_command(target: Target) -> None:
 @kvctl_command
 async def revoke(target: Target, name: str) -> None:
     """Delete a credential. Its tokens and certificates stop working."""
+    before = await _find(target, name)
     response = await _change(target, documents.Revoked, "DELETE", f"/{name}")
+    if before is not None:
+        await _warn_of_leases(target, before)
     if target.json:
         print_json(response)
     else:
@@ -146,7 +154,10 @@ async def revoke(target: Target, name: str) -> None:
 @kvctl_command
 async def update(target: Target, name: str, expires: dict[str, int | None]) -> None:
     """Change a credential's expiry, even if it has passed. Its token, leases and locks stay."""
+    before = await _find(target, name)
     response = await _change(target, documents.Credential, "PATCH", f"/{name}", expires)
+    if before is not None and before["expired"]:
+        warn(f"{name} had expired, and works again for everyone who still has its token or certificate")
     if target.json:
         print_json(response)
     else:
@@ -163,9 +174,12 @@ async def rotate(target: Target, name: str, expires: dict[str, int | None] | Non
 
     Its grants, role, leases and locks stay. The grace period of an earlier rotation ends.
     """
+    before = await _find(target, name)
     response = await _change(
         target, documents.IssuedToken, "POST", f"/{name}/rotate", {"grace_seconds": grace or 0, **(expires or {})}
     )
+    if before is not None and before["grace_until_ms"]:
+        warn(f"the token before the old one stops working now, and not at {_time_text(before['grace_until_ms'])}")
     if target.json:
         print_json(response)
         return
@@ -174,6 +188,33 @@ async def rotate(target: Target, name: str, expires: dict[str, int | None] | Non
     note(f"rotated {name}; the old token is " + (f"valid until {until}" if until else "no longer valid"))
     if response["expires_ms"] or expires:
         note(_expiry_text(response))
+
+
+async def _find(target: Target, name: str) -> documents.Credential | None:
+    with suppress(CommandFailed, TimeoutError):
+        async with asyncio.timeout(LOOK_SECONDS), target.rest() as rest:
+            return next(
+                (row for row in await rest.get("/v1/tokens", list[documents.Credential]) if row["name"] == name), None
+            )
+    return None
+
+
+async def _warn_of_leases(target: Target, revoked: documents.Credential) -> None:
+    name = revoked["name"]
+    writable = {grant["keyspace"] for grant in revoked["grants"] if grant["access"] != "read"}
+    if not writable and revoked["role"] != "admin":
+        return
+    try:
+        async with asyncio.timeout(LOOK_SECONDS), target.rest() as rest:
+            for row in await rest.get("/v1/keyspaces", list[documents.Keyspace]):
+                if (row["name"] in writable or revoked["role"] == "admin") and not row.get("suspended"):
+                    async with replace(target, keyspace=row["name"]).client() as client:
+                        count = sum(lease.owner == name for lease in await client.leases())
+                    if count:
+                        leases = f"{counted(count, 'lease')} in keyspace {row['name']}"
+                        warn(f"{name} can no longer renew its {leases}, whose keys and locks will expire")
+    except (CommandFailed, KVError, TimeoutError):
+        warn(f"not all leases could be listed; any that {name} holds will expire with their keys and locks")
 
 
 async def _change(target: Target, kind: type[T], method: str, path: str, body: Any = None) -> T:

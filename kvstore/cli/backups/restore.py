@@ -26,7 +26,7 @@ from kvstore.cli.backups.restore_source import Source, backup_source
 from kvstore.cli.backups.storage_options import Storage, history_option, storage_options
 from kvstore.cli.durations import parse_time
 from kvstore.cli.failure import CommandFailed
-from kvstore.cli.render import counted, note, print_json
+from kvstore.cli.render import counted, note, print_json, warn
 from kvstore.cli.rest import Rest
 from kvstore.cli.target import Target, kvctl_command
 from kvstore.etcd_snapshot.reader import valid_metas
@@ -99,6 +99,8 @@ async def restore(
             if not only and new_name is None:
                 await _record_ancestors(rest, source, path)
     run.read_back.conclude()
+    if source.without_policy:
+        warn(f"--only leaves out the backup's grants and limits for {', '.join(source.without_policy)}")
     _print_summary(target, path, source, run, skipped, time.monotonic() - begun)
     if source.incomplete:
         raise source.incomplete

@@ -82,7 +82,8 @@ def archive_source(
         hint = "credentials, limits and settings cannot be read; --only restores the data of keyspaces"
         raise CommandFailed("DAMAGED", damage, hint=hint)
     cluster = archive.cluster_at(time_ms)
-    manifest = selection.of(_manifest(cluster, chosen))
+    whole = _manifest(cluster, chosen)
+    manifest = selection.of(whole)
     loader = _Loader(archive, parallel_for(url))
     contents = [_Merged(one, loader) for one in chosen]
     keyspaces, cuts, seen = [], {}, _highest_revisions(location, archive)
@@ -109,6 +110,7 @@ def archive_source(
             keyspaces,
             cuts,
             at=format_ms(at_ms),
+            without_policy=selection.without_policy(whole),
             at_resumes=time_ms is not None or selects(archive, at_ms, chosen),
             clusters=(archive.cluster_at().cluster,),
             incomplete=incomplete or (None if selection.only else shortfall(archive, time_ms, selection)),

@@ -26,6 +26,12 @@ class Selection:
     credentials: bool
     limits: bool
 
+    def without_policy(self, manifest: Manifest) -> list[str]:
+        """The keyspaces that come back under their names without the grants or limits that `manifest` has."""
+        granted = {grant.keyspace for one in manifest.policy.credentials for grant in one.grants}
+        limited = {one.keyspace for one in manifest.policy.tenants if one.quota_bytes or one.rate_limit}
+        return [] if self.new_name else sorted((granted | limited).intersection(self.only))
+
     def of(self, manifest: Manifest) -> Manifest:
         """The part to restore. It keeps the whole backup's checksum, which identifies an interrupted restore."""
         for name in self.only:

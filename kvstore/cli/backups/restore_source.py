@@ -29,6 +29,7 @@ class Source:
     at_resumes: bool = False  # likewise: whether that time, as --at, selects the same cuts again
     clusters: tuple[str, ...] = ()  # likewise: those that it belongs to, besides the manifest's
     incomplete: CommandFailed | None = None  # names what is missing; raised once all else is restored
+    without_policy: list[str] = field(default_factory=list)  # see Selection
 
 
 @dataclass(frozen=True, slots=True)
@@ -57,12 +58,13 @@ def backup_source(path: str, store: Store, selection: Selection, *, quiet: bool)
     if not quiet:
         note_per_shard(manifest)
     restoring = [name for name in manifest.restoring if not selection.only or name in selection.only]
-    manifest = selection.of(manifest)
+    manifest, without_policy = selection.of(manifest), selection.without_policy(manifest)
     keyspaces = []
     for keyspace in manifest.keyspaces:
         pieces = [piece for piece in manifest.pieces if piece.header.keyspace == keyspace.number]
         keyspaces.append(KeyspaceSource(keyspace, _Pieces(store, pieces), manifest))
-    return Source(manifest, keyspaces, incomplete=partly_restored(restoring, "use an earlier backup"))
+    incomplete = partly_restored(restoring, "use an earlier backup")
+    return Source(manifest, keyspaces, incomplete=incomplete, without_policy=without_policy)
 
 
 def partly_restored(keyspaces: list[str], remedy: str) -> CommandFailed | None:

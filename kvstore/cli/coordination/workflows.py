@@ -132,7 +132,7 @@ async def show(target: Target, run_id: str, waits: bool) -> None:
 
     async with _connect(target) as (client, runs):
         run = await runs.describe(run_id)
-        await _warn_without_worker(target, client, run_id)
+        await _warn_without_worker(target, client, run_id, waits=waits)
         if waits:
             with suppress(TimeoutError):
                 await wait(client, run_id, target.timeout)
@@ -261,12 +261,13 @@ async def _connect(target: Target) -> AsyncIterator[tuple[Client, Workflows[Clie
         raise failed from None
 
 
-async def _warn_without_worker(target: Target, client: Client, run_id: str) -> None:
-    if target.json:
+async def _warn_without_worker(target: Target, client: Client, run_id: str, *, waits: bool = False) -> None:
+    """A command that `waits` may never end without a worker, so it also warns beside JSON, and of a running run."""
+    if target.json and not waits:
         return
     with suppress(KVError):  # the command itself has succeeded
         run = (await store.require(client, run_id)).run
-        if run.status not in ("pending", "waiting"):
+        if run.status not in ("pending", "waiting") and not (waits and run.status == "running"):
             return
         served = sorted({name for worker in (await queries.workers(client)).values() for name in worker.workflows})
         if run.name not in served:

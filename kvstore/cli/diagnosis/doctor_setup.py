@@ -137,11 +137,13 @@ def security(evidence: Evidence) -> Iterator[Finding]:
 def desired_state(evidence: Evidence) -> Iterator[Finding]:
     draining = [node.name for node in evidence.observed.nodes.values() if node.row["draining"]]
     for name in draining:
+        progress = evidence.drains.get(name)
+        usual = "it receives no new replicas, and its existing ones are moved to other nodes"
         yield Finding(
             check="draining",
             level=REMARK,
-            what=f"{name} is being drained",
-            why="it receives no new replicas, and its existing ones are moved to other nodes",
+            what=f"the drain of {name} is stuck" if progress and progress.get("stuck") else f"{name} is being drained",
+            why="; ".join(progress.get("warnings", ()) if progress else ()) or usual,
             next=[f"kvctl node drain {name} --wait", f"kvctl node undrain {name}"],
         )
     if evidence.settings.get("rebalance") is False:
