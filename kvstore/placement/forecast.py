@@ -17,6 +17,7 @@ from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
 from functools import cache
 from itertools import chain
+from operator import attrgetter
 
 from msgspec import structs
 
@@ -76,7 +77,7 @@ Kinds = Sequence[Sequence[ShardView]]
 
 def drain_obstacle(view: View, scenario: Scenario, nodes: Collection[str]) -> str | None:
     """Why the drain of these nodes cannot finish, with each way out that would work. None if it can finish."""
-    kinds = _kinds(view, [scenario], nodes)
+    kinds = _kinds(_staying(view, nodes), scenario, scenario, nodes)
     after = _settled(view, scenario, kinds)
     if not (stuck := _staying(after, nodes)):
         return None
@@ -108,7 +109,7 @@ def departure_effects(view: View, after: Scenario, nodes: Collection[str]) -> li
 
 def effects(view: View, before: Scenario, after: Scenario, nodes: Collection[str] = ()) -> list[str]:
     """One sentence for each way in which shards end up weaker in `after`. `nodes` are those that differ."""
-    kinds = _kinds(view, [before, after], nodes)
+    kinds = _kinds(view.shards.values(), before, after, nodes)
     old, new = _settled(view, before, kinds), _settled(view, after, kinds)
     concerned: dict[str, list[int]] = {}
     for kind in kinds:
@@ -120,18 +121,22 @@ def effects(view: View, before: Scenario, after: Scenario, nodes: Collection[str
     return said
 
 
-def _kinds(view: View, scenarios: Sequence[Scenario], nodes: Collection[str]) -> Kinds:
-    known = scenarios[-1].nodes
+def _kinds(shards: Iterable[ShardView], before: Scenario, after: Scenario, nodes: Collection[str]) -> Kinds:
+    """This is the only work for each shard, and every look at a drain's progress repeats it on the event loop."""
+    states = {key: f"{one.health} {one.draining} {key in nodes}" for key, one in after.nodes.items()}
+    zones = {key: one.zone for key, one in after.nodes.items()}
+    hosts = {key: one.host or key for key, one in after.nodes.items()}
 
     @cache  # few sets hold many shards
     def outline(voters: tuple[str, ...]) -> tuple[object, ...]:
-        states = [(known[one].health, known[one].draining, one in nodes) for one in voters if one in known]
-        return len(voters), view.crowding(voters), *sorted(states)
+        in_zones, on_hosts = [*map(zones.get, voters)], [*map(hosts.get, voters)]
+        shared = sum(map(in_zones.count, in_zones)), sum(map(on_hosts.count, on_hosts))
+        return shared, *sorted([states.get(one, "") for one in voters])
 
     kinds: dict[tuple[object, ...], list[ShardView]] = {}
-    for shard in sorted(view.shards.values(), key=lambda one: (-one.data_bytes, one.id)):
-        factors = [one.factors.get(shard.keyspace) for one in scenarios]
-        kinds.setdefault((shard.id == META_SHARD, outline(shard.voters), *factors), []).append(shard)
+    for shard in sorted(shards, key=attrgetter("data_bytes"), reverse=True):
+        factors = before.factors.get(shard.keyspace), after.factors.get(shard.keyspace)
+        kinds.setdefault((shard.id == META_SHARD, outline(shard.voters), factors), []).append(shard)
     return list(kinds.values())
 
 
@@ -167,7 +172,8 @@ def _settle(view: View, shard: ShardView) -> ShardView:
 
 
 def _staying(view: View, nodes: Collection[str]) -> list[ShardView]:
-    return [shard for _, shard in sorted(view.shards.items()) if any(node in nodes for node in shard.voters)]
+    leaving = set(nodes)
+    return sorted((one for one in view.shards.values() if not leaving.isdisjoint(one.voters)), key=attrgetter("id"))
 
 
 def _removal_of(scenario: Scenario, node: NodeView) -> tuple[list[str], str]:
