@@ -5,6 +5,7 @@ import shutil
 import subprocess
 from pathlib import Path
 
+import msgspec
 import pytest
 
 from kvstore.api.etcd import errors
@@ -15,10 +16,12 @@ from kvstore.backup.store import DirectoryStore
 from kvstore.base.errors import TooLarge
 from kvstore.base.limits import MIB
 from kvstore.base.memory import BUDGET_BYTES_MIN
+from kvstore.operations import Item
 from kvstore.testing.polling import eventually
 from tests.archive.follower_process import ROOT, contents, follow  # noqa: F401
 from tests.cli.conftest import Kvctl
 from tests.etcd.clients import GatewayClient, GrpcClient
+from tests.etcd.gateway_support import fetch
 from tests.etcd.large_requests import (
     DEFAULTS,
     HIGHEST,
@@ -139,6 +142,15 @@ def test_a_backup_brings_back_the_limits_and_values_beyond_them(cluster, ctl):
         Kvctl(cluster.endpoints[3])("restore", name, "--as", name)
         assert limits_of(ctl, name) == limits
         assert values_in(cluster, name) == expected
+
+
+def test_the_leader_takes_what_another_node_has_accepted(cluster, ctl):
+    ctl("keyspaces", "create", "forwarded", "--kind", "etcd")
+    for name in cluster.nodes:
+        body = msgspec.msgpack.encode([name.encode(), 5, [Item(name.encode(), LARGEST["value"], 5, 5, 1)]])
+        status, answer = fetch(cluster.nodes[name].address, "/v1/restore/forwarded", body)
+        assert status == 200, answer
+    assert list(values_in(cluster, "forwarded").values()) == [LARGEST["value"]] * len(cluster.nodes)
 
 
 @pytest.mark.skipif(not shutil.which("etcdutl"), reason="etcd is not installed")
