@@ -19,7 +19,7 @@ from benchmarks.subjects import SUBJECTS, Subject
 
 GRACE_SECONDS = 120  # a subject fails after twice its estimate plus this
 QUICK_SHARE, SMOKE_SECONDS = 0.5, 12
-ON_REQUEST = ("large", "regression")
+ON_REQUEST = ("large", "soak", "regression")
 
 
 def program(name: str) -> Path:
@@ -37,7 +37,7 @@ def make_parser() -> argparse.ArgumentParser:
         formatter_class=argparse.RawDescriptionHelpFormatter,
     )
     parser.set_defaults(scale="full")
-    parser.add_argument("subjects", nargs="*", metavar="SUBJECT", help="[default: all except large and regression]")
+    parser.add_argument("subjects", nargs="*", metavar="SUBJECT", help="[default: all except large, soak, regression]")
     size = parser.add_mutually_exclusive_group()
     size.add_argument("--quick", dest="scale", action="store_const", const="quick", help="one round, less data")
     size.add_argument("--smoke", dest="scale", action="store_const", const="smoke", help="only check the benchmark")
