@@ -7,14 +7,14 @@ from __future__ import annotations
 
 import os
 import re
-from collections.abc import Callable, Iterator
-from contextlib import suppress
+from collections.abc import Callable
 from decimal import Decimal
-from pathlib import Path, PurePosixPath
+from pathlib import Path
 
 from kvstore.base.errors import StartRefused
 from kvstore.base.limits import MIB
 from kvstore.base.memory import BUDGET_BYTES_DEFAULT, BUDGET_BYTES_MIN
+from kvstore.system import cgroups
 
 CGROUP_PART = 0.75
 MACHINE_PART = 0.5  # other programs run there too
@@ -41,9 +41,8 @@ def node_budget(given: int | None, processes: int, warn: Callable[[str], None]) 
     return BUDGET_BYTES_MIN
 
 
-def available_bytes(root: Path = Path("/")) -> int:
-    machine = os.sysconf("SC_PAGE_SIZE") * os.sysconf("SC_PHYS_PAGES")
-    return int(min([MACHINE_PART * machine, *(CGROUP_PART * limit for limit in _cgroup_limits(root))]))
+def available_bytes(root: Path = cgroups.ROOT) -> int:
+    return int(min(MACHINE_PART * cgroups.machine_bytes(), CGROUP_PART * cgroups.memory_limit(root)))
 
 
 def anonymous_bytes() -> int | None:
@@ -53,23 +52,3 @@ def anonymous_bytes() -> int | None:
     except OSError:
         return None
     return (resident - shared) * os.sysconf("SC_PAGE_SIZE")
-
-
-def _cgroup_limits(root: Path) -> Iterator[int]:
-    """Of this process's cgroup and its ancestors. A container may see its own as the root of the hierarchy."""
-    try:
-        lines = (root / "proc/self/cgroup").read_text(errors="surrogateescape").splitlines()
-    except OSError:
-        return
-    for line in lines:
-        controllers, _, path = line.partition(":")[2].partition(":")
-        if not controllers:  # version 2
-            mount, names = root / "sys/fs/cgroup", ["memory.max", "memory.high"]
-        elif "memory" in controllers.split(","):
-            mount, names = root / "sys/fs/cgroup/memory", ["memory.limit_in_bytes"]
-        else:
-            continue
-        group = PurePosixPath(path.lstrip("/"))
-        for file in [mount / folder / name for folder in (group, *group.parents) for name in names]:
-            with suppress(OSError, ValueError):  # no limit is written as "max"
-                yield int(file.read_text())

@@ -33,6 +33,7 @@ from kvstore.cli.server.host_plan import HostPlan
 from kvstore.cli.server.settings import SUPERVISED
 from kvstore.gossip.endpoint import bind_datagrams
 from kvstore.node.http import bind_address
+from kvstore.system import cgroups
 from kvstore.system.child_process import activity, describe_exit, signal_child, start_child
 
 log = logging.getLogger("kvstore.supervisor")
@@ -284,9 +285,9 @@ async def _prepare(plan: HostPlan) -> None:
             _probe_ports(node)
     if host_directory.divide(root):
         log.info("moved the data of %s to %s", plan.nodes[0].name, plan.nodes[0].data)
-    memory = os.sysconf("SC_PHYS_PAGES") * os.sysconf("SC_PAGE_SIZE")
+    memory = int(min(cgroups.machine_bytes(), cgroups.memory_limit()))
     budget = plan.settings.config.memory_bytes
-    for warning in size_warnings(len(plan.nodes), budget, cores=os.cpu_count() or 1, memory_bytes=memory):
+    for warning in size_warnings(len(plan.nodes), budget, cores=cgroups.cores(), memory_bytes=memory):
         log.warning(warning)
 
 
@@ -302,11 +303,11 @@ def _probe_ports(node: NodeConfig) -> None:
 def size_warnings(processes: int, budget_bytes: int, *, cores: int, memory_bytes: int) -> list[str]:
     warnings = []
     if processes > cores:
-        warnings.append(f"--processes {processes} exceeds this machine's {cores} cores, which only adds overhead")
+        warnings.append(f"--processes {processes} exceeds the {cores} cores available, which only adds overhead")
     if processes * budget_bytes > memory_bytes:
         warnings.append(
-            f"{processes} busy nodes can use {processes * budget_bytes // MIB} MiB of memory, but this machine "
-            f"has {memory_bytes // MIB} MiB: lower --memory or --processes"
+            f"{processes} busy nodes can use {processes * budget_bytes // MIB} MiB of memory, but this machine or "
+            f"container has {memory_bytes // MIB} MiB: lower --memory or --processes"
         )
     return warnings
 
