@@ -6,10 +6,7 @@ import random
 import pytest
 
 from jepsen.sim.loop import simulated
-from kvstore.base.limits import CONNECTIONS_MAX, GIB, REQUEST_BYTES_MAX, STREAM_REPLY_BYTES_MAX
-from kvstore.base.memory import BUDGET_BYTES_MIN, Memory
 from kvstore.base.pool import BEGUN, BULK, RENEWAL, SMALL, Hold, Pool
-from kvstore.service.handlers import CALL_BYTES, COPIES
 
 
 def fill(pool, keyspace, lane=BULK):
@@ -65,16 +62,3 @@ async def test_waiters_are_served_in_order_and_do_not_hold_up_other_keyspaces():
     tasks[1].cancel()
     await asyncio.wait(tasks)
     assert (served, pool.shed, pool.used, pool._waiting) == ([1, 5, 4, 6], 1, 0, [])
-
-
-def test_the_smallest_budget_has_room_for_the_largest_request_and_reply():
-    memory = Memory(BUDGET_BYTES_MIN)
-    assert memory.requests.allows("a", CALL_BYTES + (1 + COPIES) * REQUEST_BYTES_MAX)  # with its REST body
-    assert memory.responses.allows("a", STREAM_REPLY_BYTES_MAX)
-
-
-@pytest.mark.parametrize("budget", [BUDGET_BYTES_MIN, GIB, 64 * GIB])
-def test_the_sizes_add_up_to_no_more_than_the_budget(budget):
-    memory = Memory(budget)
-    assert memory.spare_bytes >= 0
-    assert 400 <= memory.connections_max(tls=True) <= memory.connections_max(tls=False) <= CONNECTIONS_MAX

@@ -97,6 +97,7 @@ class Vitals(msgspec.Struct, array_like=True, frozen=True):
     acute: _Texts = ()  # the ailments for which it gives up leaders now; a stall stays in `ailments` after its end
     round_trip_ms: _Count = 0  # to most other hosts, or a slow one of the last minutes; 0 = not measured
     behind: bool = False  # a replica has over a second of its log to apply, or the node is too new to know
+    batch_room: _Count = 0  # bytes of log entries that all its leaders may have on their way to it; 0 = not said
 
     @property
     def severity(self) -> Severity:

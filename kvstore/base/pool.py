@@ -2,13 +2,15 @@
 
 Invariant: a keyspace gets more for bulk work only while it holds less than remains free, so it leaves room for others.
 Invariant: renewals and finishing steps have a reserve that other work cannot take.
-Invariant: an empty pool grants any amount up to its total.
+Invariant: an empty pool grants any amount up to its total, less what it has lent (account.py).
 """
 
 from __future__ import annotations
 
 import asyncio
+import sys
 from collections.abc import Hashable
+from typing import Protocol
 from weakref import WeakValueDictionary
 
 # Lanes, by urgency. They are plain numbers because looking up an enum member costs as much as a call.
@@ -21,27 +23,66 @@ would waste what has been done.
 """
 
 
+class Lender(Protocol):
+    def left_for(self, pool: Pool) -> int: ...
+    def settle(self, pool: Pool) -> None: ...
+
+
 class Pool:
     """A keyspace is named by its name or its number, whichever the front end knows."""
 
-    __slots__ = ("_held", "_keyspace_max", "_queues", "_ratio", "_waiting", "reserve", "shed", "total", "used")
+    __slots__ = (
+        "_held",
+        "_keyspace_max",
+        "_queues",
+        "_ratio",
+        "_waiting",
+        "floor",
+        "lender",
+        "lent",
+        "reserve",
+        "shed",
+        "total",
+        "used",
+    )
 
     def __init__(self, total: int, *, reserve: int = 0, ratio: int = 1, keyspace_max: int = 0) -> None:
         """The reserve comes on top of the total. `ratio` multiplies those of the lanes."""
         self.total = total
         self.used = 0
         self.shed = 0  # refusals
+        self.lender: Lender | None = None  # which alone sets the next two
+        self.floor = self.lent = 0
         self.reserve = Pool(reserve) if reserve else None
         self._ratio = ratio
-        self._keyspace_max = keyspace_max
+        self._keyspace_max = keyspace_max or sys.maxsize
         self._held: dict[Hashable, int] = {}  # by keyspace; never 0
         self._queues: WeakValueDictionary[Hashable, asyncio.Lock] = WeakValueDictionary()
         self._waiting: list[asyncio.Event] = []  # the head of each queue
 
     def allows(self, keyspace: Hashable, amount: int = 1, lane: int = BULK) -> bool:
         """Whether there is room outside the reserve."""
-        free, held = self.total - self.used, self._held.get(keyspace, 0)
-        return amount <= free and held < free * self._ratio * _RATIOS[lane] and not 0 < self._keyspace_max <= held
+        free, held = self.total - self.lent - self.used, self._held.get(keyspace, 0)
+        if amount <= free and held < free * self._ratio * _RATIOS[lane] and held < self._keyspace_max:
+            return True
+        return self.lent > 0 and self.settle() and self.allows(keyspace, amount, lane)
+
+    def fits(self, amount: int) -> bool:
+        """Whether there is room, for what belongs to no keyspace."""
+        return self.used + amount <= self.total - self.lent or (self.lent > 0 and self.settle() and self.fits(amount))
+
+    @property
+    def available(self) -> int:
+        """The most that it could hold now."""
+        return self.total if self.lender is None else min(self.total, self.lender.left_for(self))
+
+    def settle(self) -> bool:
+        """Take back what the other pools can spare, and return whether that was any. Also call it after much was added
+        without asking, so that they take notice."""
+        lent = self.lent
+        if self.lender is not None:
+            self.lender.settle(self)
+        return self.lent < lent
 
     def add(self, keyspace: Hashable, amount: int) -> None:
         """Record use, whether or not it is allowed. A negative amount releases it."""

@@ -4,7 +4,7 @@ A TLS connection's buffers grow to fit its largest read and write, and only clos
 connection can close after any response (api/http/connection.py). Streams, watches and HTTP/2 connections are meant to
 last, so they end only when memory is short. Their clients reconnect and resume, as after a restart of the node.
 
-Invariant: while memory is short, such connections keep at most `bytes_max`, apart from the one that was busy last.
+Invariant: while memory is short, such connections keep only what their pool has, apart from the one that was busy last.
 """
 
 from __future__ import annotations
@@ -13,6 +13,7 @@ import asyncio
 from collections.abc import Callable
 
 from kvstore.base.limits import KIB
+from kvstore.base.pool import Hold, Pool
 
 SMALL_MESSAGE_BYTES = 16 * KIB  # the connection limit allows for the buffers of these
 
@@ -23,9 +24,11 @@ def kept_bytes(read_max: int, written_max: int) -> int:
 
 
 class TlsBuffers:
-    def __init__(self, bytes_max: int, is_memory_short: Callable[[], bool]) -> None:
+    def __init__(self, pool: Pool, is_memory_short: Callable[[int], bool]) -> None:
+        """`is_memory_short` gets what they keep beyond the pool. No other pool goes without for that."""
         self.used = 0
-        self._bytes_max = bytes_max
+        self.pool = pool
+        self._counted = Hold(pool, "")
         self._is_memory_short = is_memory_short
         self._sizes: dict[KeptBuffers, int] = {}  # the one whose last large message is oldest comes first
 
@@ -38,10 +41,13 @@ class TlsBuffers:
 
     def forget(self, kept: KeptBuffers) -> None:
         self.used -= self._sizes.pop(kept, 0)
+        self._counted.resize(min(self._counted.amount, self.used))
 
     def shed(self) -> None:
-        if self.used > self._bytes_max and self._is_memory_short():
-            while self.used > self._bytes_max and len(self._sizes) > 1:
+        counted = self._counted
+        counted.resize(self.used if self.pool.fits(self.used - counted.amount) else self.pool.available)
+        if self.used > (bytes_max := counted.amount) and self._is_memory_short(self.used - bytes_max):
+            while self.used > bytes_max and len(self._sizes) > 1:
                 next(iter(self._sizes)).end()
 
 

@@ -1,8 +1,8 @@
 """Bounds the log entries that all groups together have sent to one node, or have read for apply (raft/gate.py).
 
 A follower holds what it receives until its disk has taken it, and a node that returns is behind in every group at once.
-It cannot stop reading, which would also stop heartbeats, so its leaders limit what they send. They take it to have
-about their own budget.
+It cannot stop reading, which would also stop heartbeats, so its leaders limit what they send. Its vitals say
+how much it has room for. One that does not say is taken to have about their own budget.
 
 Invariant: groups that wait for one destination go on in order. A batch of any size passes when nothing is pending.
 Invariant: every wait ends. Bytes that a destination does not acknowledge stop counting after a while.
@@ -98,9 +98,15 @@ class BatchGate:
             self.call_next()
 
     def _fits(self, node: str, destination: _Destination, size: int) -> bool:
+        if not destination.used:
+            return True
         environment = self._environment
-        senders = 1 if node == environment.node else max(1, len(environment.health.peers))
-        return not destination.used or destination.used + size <= environment.memory.batch_bytes_max // senders
+        memory, peers = environment.memory, environment.health.peers
+        if node == environment.node:
+            senders, room = 1, memory.batch_room
+        else:
+            senders, room = max(1, len(peers)), peers[node].batch_room if node in peers else 0
+        return destination.used + size <= min(room or memory.batch_bytes_max, memory.batch_bytes_max) // senders
 
     def _count(self, node: str, destination: _Destination) -> None:
         environment = self._environment

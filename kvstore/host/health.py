@@ -26,6 +26,7 @@ from kvstore.host.flush import Flusher
 from kvstore.host.probation import PROBATION_MS_MIN, PeerAbsences, Probation
 from kvstore.host.round_trips import RoundTrips
 from kvstore.replica.replica import Replica
+from raft import NO_REPLICA
 
 logger = logging.getLogger(__name__)
 
@@ -158,6 +159,8 @@ class HealthMonitor:
         self._checks += 1
         self._is_behind = self._checks <= STARTING_CHECKS or bool(self._core.short_of(self._unapplied))
         self._unapplied = self._core.unapplied()
+        unapplied = sum([self._core.replicas[group].raw.pending_bytes(NO_REPLICA) for group in self._unapplied])
+        self._environment.memory.count_entries(unwritten=self._environment.log_store.queued_bytes, unapplied=unapplied)
 
     def _check(self, now_ms: int) -> None:
         log_ms = self._environment.log_store.wait_seconds * 1_000
@@ -275,6 +278,7 @@ class HealthMonitor:
             flush_ms=max(self._flushing_ms, self._flushed_ms),
             round_trip_ms=self._round_trips.recent_ms,
             behind=self._is_behind,
+            batch_room=self._environment.memory.batch_room,
         )
 
     def _send_vitals(self, now_ms: int) -> None:

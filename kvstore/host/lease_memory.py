@@ -36,5 +36,7 @@ class LeaseMemory:
                 counted[replica.state.descriptor.keyspace] += len(replica.lease_clock.countdown.queue)
         for keyspace in counted.keys() | self._counted.keys():
             self._pool.add(keyspace, TIMER_BYTES * (counted[keyspace] - self._counted[keyspace]))
+        if self._pool.used > self._pool.floor:
+            self._pool.settle()
         self._steady_at = self._metrics.commits if counted == self._counted else None
         self._counted = counted

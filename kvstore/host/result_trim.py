@@ -1,4 +1,4 @@
-"""Keeps the results that a node's shards store for retries within `Memory.stored_results_bytes`.
+"""Keeps the results that a node's shards store for retries within the pool `stored_results`.
 
 Each shard's own limit is about 90 MB. The results are replicated state, so only a log entry can drop them: every
 leader trims those of its shards that hold more than an equal part, oldest results first.
@@ -8,8 +8,10 @@ Invariant: a result is evicted only after KEPT_MS, so a client's own retries and
 
 from __future__ import annotations
 
+import math
 from collections.abc import Callable, Collection, Mapping
 
+from kvstore.base.pool import Hold
 from kvstore.replica.environment import Environment
 from kvstore.replica.replica import Replica
 from kvstore.state.maintenance import RULES_0_5, TrimResults
@@ -31,8 +33,9 @@ class ResultTrim:
         self._environment = environment
         self._replicas = replicas
         self._mark = mark
+        self._counted = Hold(environment.memory.stored_results, "")  # followers cannot refuse them
         self._check_at_ms = 0
-        self._fitted_at: int | None = None  # the number of operations applied when the results last fitted
+        self._fitted_at: int | None = None  # the number of operations applied when they last fitted the floor
 
     def tick(self, now_ms: int) -> None:
         environment = self._environment
@@ -40,10 +43,13 @@ class ResultTrim:
             return
         self._check_at_ms = now_ms + CHECK_MS
         held = [(one.state.sessions.memory_bytes, one, one.state) for one in self._replicas.values() if one.state]
-        part = _equal_part([size for size, _, _ in held], environment.memory.stored_results_bytes)
-        if part is None:
+        sizes, pool = [size for size, _, _ in held], self._counted.pool
+        self._counted.resize(sum(sizes))
+        if pool.used <= min(pool.floor, pool.total):  # more could lose their room, or expire, without a write
             self._fitted_at = environment.metrics.applies
             return
+        pool.settle()
+        part = _equal_part(sizes, environment.memory.results_room)
         steps = 0
         for size, replica, state in sorted(held, key=lambda one: -one[0]):
             if size and steps < STEPS_MAX and (step := _step(replica, state, too_large=size > part)) is not None:
@@ -53,13 +59,13 @@ class ResultTrim:
                 environment.metrics.result_trims += size > part
 
 
-def _equal_part(sizes: Collection[int], total: int) -> int | None:
-    """The size to which the largest must shrink for all to fit, or None if they do."""
+def _equal_part(sizes: Collection[int], total: int) -> float:
+    """The size to which the largest must shrink for all to fit, which is infinite if they do."""
     for smaller, size in enumerate(sorted(sizes)):
         if size > (part := total // (len(sizes) - smaller)):
             return part
         total -= size
-    return None
+    return math.inf
 
 
 def _step(replica: Replica, state: ShardState, *, too_large: bool) -> TrimResults | None:

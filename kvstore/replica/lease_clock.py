@@ -18,7 +18,7 @@ from collections.abc import Callable, Sequence
 from contextlib import suppress
 from typing import NamedTuple
 
-from kvstore.base.errors import DamagedRecord, KVError, QuotaExceeded, TooLarge
+from kvstore.base.errors import DamagedRecord, KVError, QuotaExceeded, ShareExceeded, TooLarge
 from kvstore.base.pool import SMALL
 from kvstore.operations import Mutation
 from kvstore.operations.leases import SHARD_LEASES_MAX, GrantLease
@@ -119,8 +119,10 @@ class LeaseClock:
             return None
         if len(self.countdown.queue) >= SHARD_LEASES_MAX:
             return TooLarge("the shard has reached its maximum number of leases")
-        if self._environment.memory.leases.admit(self._state.descriptor.keyspace, lane=SMALL) is None:
-            error = QuotaExceeded("the leader's memory budget has no room for more leases of the keyspace")
+        pool = self._environment.memory.leases
+        if pool.admit(self._state.descriptor.keyspace, lane=SMALL) is None:
+            kind = ShareExceeded if pool.lent else QuotaExceeded  # what it has lent may soon come back
+            error = kind("the leader's memory budget has no room for more leases of the keyspace")
             return over_limit(operations, lambda one: type(one) is GrantLease, error)
         return None
 

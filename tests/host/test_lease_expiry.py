@@ -5,6 +5,7 @@ import asyncio
 import pytest
 
 from kvstore.base.errors import Code
+from kvstore.base.pool import Hold
 from kvstore.base.versions import ClusterVersion
 from kvstore.host.lease_memory import TIMER_BYTES
 from kvstore.operations.leases import GrantLease, RenewLease
@@ -249,3 +250,20 @@ async def test_the_memory_budget_limits_new_leases_until_others_end():
         await asyncio.sleep(6)
         assert [pool.used for pool in pools] == [0] * 3
         assert (await leader.mutate(grant)).results == [3_000]
+
+
+@simulated
+async def test_a_grant_may_be_retried_if_other_pools_hold_the_memory_and_renewals_go_on():
+    async with World() as world:
+        leader = await world.leader()
+        leader.environment.cluster_version = ClusterVersion("0.3.0")
+        memory = leader.environment.memory
+        memory.leases.floor = TIMER_BYTES
+        with Hold(memory.open_watches, "a", memory.account.total):
+            memory.open_watches.settle()
+            await leader.mutate(GrantLease(0, 1, 3_000))
+            await asyncio.sleep(1)
+            refused = await leader.mutate(GrantLease(0, 2, 3_000))
+            assert (refused.code, refused.reason) == (Code.OVERLOADED, "share_exceeded")
+            assert (await leader.mutate(RenewLease(0, 1))).results == [3_000]
+        assert (await leader.mutate(GrantLease(0, 2, 3_000))).results == [3_000]

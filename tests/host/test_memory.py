@@ -9,7 +9,7 @@ import pytest
 from kvstore.base.errors import Code, Overloaded
 from kvstore.base.limits import MIB
 from kvstore.base.memory import BUDGET_BYTES_MIN
-from kvstore.base.pool import SMALL
+from kvstore.base.pool import SMALL, Hold
 from kvstore.operations import Put
 from kvstore.operations.leases import GrantLease, RenewLease
 from kvstore.wire.stream import Results
@@ -141,3 +141,18 @@ async def test_the_budget_limits_what_is_in_flight_to_a_stalled_follower():
             await leader.put(b"k", bytes(100_000))
         half = follower.environment.memory.batch_bytes_max // 2
         assert half - 200_000 < follower.host.environment.log_store.queued_bytes < half + 100_000
+
+
+@simulated
+async def test_a_follower_whose_pools_are_full_is_sent_less_and_counts_what_it_holds():
+    async with World(memory_bytes=BUDGET_BYTES_MIN) as world:
+        leader = await world.leader()
+        follower = world.others(leader)[0]
+        memory, log = follower.environment.memory, follower.host.environment.log_store
+        follower.disk.latency = lambda: 30.0
+        with Hold(memory.open_watches, "a", memory.account.total):
+            await asyncio.sleep(2)
+            for _ in range(100):
+                await leader.put(b"k", bytes(100_000))
+            await asyncio.sleep(1.5)
+            assert 0 < 3 * log.queued_bytes <= memory.entries.used <= memory.entries.floor

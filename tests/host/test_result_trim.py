@@ -2,6 +2,7 @@
 
 import asyncio
 import os
+from math import inf
 
 import pytest
 
@@ -20,7 +21,7 @@ PART_BYTES = 100_000
 async def leader_of_small_nodes(world):
     for node in world.nodes.values():
         learn(node)
-        node.host.environment.memory.stored_results_bytes = PART_BYTES
+        node.host.environment.memory.stored_results.total = PART_BYTES
     return await world.leader()
 
 
@@ -28,7 +29,7 @@ def sessions_of(world, shard=SHARD):
     return [node.host.core.replicas[shard].state.sessions for node in world.nodes.values()]
 
 
-@pytest.mark.parametrize(("sizes", "part"), [([], None), ([4, 6], None), ([1, 50], 9), ([2, 9, 9], 4), ([9, 9], 5)])
+@pytest.mark.parametrize(("sizes", "part"), [([], inf), ([4, 6], inf), ([1, 50], 9), ([2, 9, 9], 4), ([9, 9], 5)])
 def test_small_shards_leave_their_room_to_large_ones(sizes, part):
     assert _equal_part(sizes, 10) == part
 

@@ -86,22 +86,23 @@ def test_figures_are_scaled_and_tied_to_their_topic(text: str, expected: set[flo
 
 
 def test_the_table_of_memory_sizes_equals_the_code():
-    table = (
-        (ROOT / "docs/installing.md").read_text().partition("| Size in MiB, for a budget of")[2].partition("\n\n")[0]
-    )
+    table = (ROOT / "docs/limits.md").read_text().partition("in MiB, for a budget of")[2].partition("\n\n")[0]
     header, _, *rows = [line.strip("| ").split(" | ")[-4:] for line in table.splitlines()]
-    for budget, *sizes in zip(header, *rows, strict=True):
+    for budget, *cells in zip(header, *rows, strict=True):
         memory = Memory(parse_size(budget))
         expected = [pool.total for pool in memory.pools.values()]
         expected += [
+            memory.account.total,
             memory.table_bytes_max,
             memory.record_cache_bytes,
-            memory.stored_results_bytes,
             memory.response_bytes_max,
             memory.event_bytes_max,
         ]
         connections = [memory.connections_max(tls=False), memory.connections_max(tls=True)]
-        assert [int(size.replace(",", "")) for size in sizes] == [size // MIB for size in expected] + connections
+        sizes = [int(cell.split()[0].replace(",", "")) for cell in cells]
+        assert sizes == [size // MIB for size in expected] + connections
+        floors = [float(floor) for floor in re.findall(r"\((.+?)\)", " ".join(cells))]
+        assert floors == pytest.approx([pool.floor / MIB for pool in memory.pools.values() if pool.lender], abs=0.5)
 
 
 def published_ratios(subject, label):

@@ -8,6 +8,7 @@ import grpc
 import pytest
 
 from kvstore.base.limits import MIB
+from kvstore.base.pool import Pool
 from kvstore.base.tls_buffers import KeptBuffers, TlsBuffers
 from kvstore.testing import LocalCluster
 from kvstore.testing.polling import eventually, until
@@ -19,12 +20,12 @@ VALUE = bytes(500_000)
 
 def make_short(memory):
     memory.anonymous_bytes = lambda: memory.budget
-    memory.lasting_tls._bytes_max = 0
+    memory.lasting_tls.pool.total = 0
 
 
 async def test_the_connections_whose_last_large_message_is_oldest_end_first():
     is_short, closed = [False], []
-    buffers = TlsBuffers(3 * MIB, lambda: is_short[0])
+    buffers = TlsBuffers(Pool(3 * MIB), lambda _: is_short[0])
     kept = [KeptBuffers(buffers, lambda number=number: closed.append(number)) for number in range(5)]
     for number in (0, 1, 2, 3, 0):
         kept[number].on_write(MIB)
@@ -40,7 +41,7 @@ async def test_the_connections_whose_last_large_message_is_oldest_end_first():
     assert closed == [1, 2, 0]
     for one in kept:
         one.release()
-    assert buffers.used == 0
+    assert buffers.used == buffers.pool.used == 0
 
 
 async def test_clients_whose_streams_end_lose_no_write_and_no_event(pki):

@@ -473,7 +473,7 @@ class Connection(asyncio.Protocol):
         self._written_max = max(self._written_max, response_bytes)
         size, held = kept_bytes(self._read_max, self._written_max), self._tls_buffers
         if size > max(held.amount, UNMETERED_BYTES):
-            if held.pool.used + size - held.amount > held.pool.total:
+            if not held.pool.fits(size - held.amount):
                 return False
             held.resize(size)
         return True

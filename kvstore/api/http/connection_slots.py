@@ -37,8 +37,10 @@ class SlotHolder(Protocol):
 
 
 class ConnectionSlots:
-    def __init__(self, budget: Budget, metrics: Metrics) -> None:
+    def __init__(self, budget: Budget, metrics: Metrics, memory: Pool, connection_bytes: int) -> None:
         self.budget = budget
+        self._memory = Hold(memory, "")
+        self._connection_bytes = connection_bytes
         self._metrics = metrics
         self._clients: dict[SlotHolder, Hold | None] = {}  # with the share, once the keyspace is known
         self._shares = Pool(budget.clients, ratio=KEYSPACE_RATIO)
@@ -64,14 +66,24 @@ class ConnectionSlots:
         """Take a client slot if one is free."""
         if len(self._clients) >= self.budget.clients or transport.is_closing():
             return False
+        if not self._memory.pool.fits(self._connection_bytes):
+            self._memory.pool.shed += 1
+            return False
         self._vacate(transport)
         self._clients[transport] = None
+        self._memory.resize(len(self._clients) * self._connection_bytes)
         return True
+
+    @property
+    def clients_max(self) -> int:
+        """The budget's number, or fewer while other pools hold the memory."""
+        return min(self.budget.clients, self._memory.pool.available // self._connection_bytes)
 
     def claim_share(self, transport: SlotHolder, keyspace: str) -> bool:
         """Count a client slot towards the first keyspace that it uses. If that fails, close the connection."""
         if transport not in self._clients or self._clients[transport] is not None:
             return True
+        self._shares.total = self.clients_max
         self._clients[transport] = share = self._shares.take(keyspace)
         if share is None:
             self.count_refusal(keyspace)
@@ -103,6 +115,7 @@ class ConnectionSlots:
     def _vacate(self, transport: SlotHolder) -> None:
         if (share := self._clients.pop(transport, None)) is not None:
             share.release()
+        self._memory.resize(len(self._clients) * self._connection_bytes)
         self._reserved.discard(transport)
         self._provisional.pop(transport, None)
 
@@ -116,5 +129,6 @@ class ConnectionSlots:
         """`keyspace`: the one that has used up its share, if that is the cause."""
         self._metrics.connections_refused += 1
         which = "over" if keyspace is None else f"of keyspace {keyspace!a} near"
-        text = f"refusing client connections {which} the limit of {self.budget.clients}: {remedy_for(self.budget)}"
+        budget = self.budget._replace(clients=self.clients_max)
+        text = f"refusing client connections {which} the limit of {budget.clients}: {remedy_for(budget)}"
         self._log.warn("refused", text, now=asyncio.get_running_loop().time())

@@ -27,7 +27,7 @@ from kvstore.api.http.sse import keep_reconnecting
 from kvstore.base.config import Phase
 from kvstore.base.errors import CODES, Code
 from kvstore.base.limits import CONNECTIONS_MAX, HEADER_SECONDS_MAX
-from kvstore.base.memory import Memory
+from kvstore.base.memory import Memory, connection_bytes
 from kvstore.base.metrics import Metrics
 from kvstore.router.forward import SIGNATURE_HEADER
 from kvstore.transport.dial import PEER_HEADER
@@ -97,7 +97,7 @@ async def _admit(
     if slots.claim_reserved(connection.slot, request):
         response = await plain.request_handler(request)
     else:
-        detail = f"this node has reached its limit of {slots.budget.clients} client connections"
+        detail = f"this node has reached its limit of {slots.clients_max} client connections"
         response = problem(CODES[Code.OVERLOADED], detail)
         await app.on_response_prepare.send(cast(web.Request, request), response)  # a page needs the CORS headers
     response.force_close()  # an idle connection must not occupy a reserved slot
@@ -142,8 +142,10 @@ class ApiRunner(web.AppRunner):
         super().__init__(
             app, access_log=None, shutdown_timeout=shutdown_timeout, handler_cancellation=handler_cancellation
         )
-        budget = budget_for(open_files_limit(), connections_max)
-        self.slots = slots or ConnectionSlots(budget, metrics)
+        budget, memory = budget_for(open_files_limit(), connections_max), memory or Memory()
+        self.slots = slots or ConnectionSlots(
+            budget, metrics, memory.connections, connection_bytes(tls=tls is not None)
+        )
         self._shutdown_seconds = shutdown_timeout
         self._bounded: BoundedServer | None = None
         front_end = app.get(FRONT_END)
@@ -152,7 +154,7 @@ class ApiRunner(web.AppRunner):
             slots=self.slots,
             refusals=RefusalPace() if front_end is None else front_end.refusals,
             metrics=metrics,
-            memory=memory or Memory(),
+            memory=memory,
             header_seconds=header_seconds,
             keepalive_seconds=KEEPALIVE_SECONDS,
             stall_seconds=stall_seconds,
@@ -161,7 +163,7 @@ class ApiRunner(web.AppRunner):
         )
         if front_end is not None:
             metrics.add_gauge("kvstore_http_connections", lambda: {"open": len(state.connections)})
-            metrics.add_gauge("kvstore_http_connections_limit", lambda: {"": budget.clients})
+            metrics.add_gauge("kvstore_http_connections_limit", lambda: {"": self.slots.clients_max})
 
     @property
     def server(self) -> web.Server | None:

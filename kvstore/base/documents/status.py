@@ -118,6 +118,7 @@ class TimeDistance(TypedDict):
 class PoolUse(TypedDict):
     used_bytes: Count
     size_bytes: Count
+    available_bytes: NotRequired[Annotated[Count, since("0.6", "The part of its size that the other pools leave it.")]]
     shed: Annotated[Count, about("How often the pool has refused work.")]
 
 

@@ -82,7 +82,9 @@ def memory(evidence: Evidence) -> Iterator[Finding]:
             )
         for pool, things in _LASTING_POOLS.items():
             row = sizes["pools"].get(pool)
-            if row and row["shed"] and (part := row["used_bytes"] / row["size_bytes"]) >= CROWDED_POOL_PART:
+            if not row or not row["shed"]:
+                continue
+            if (part := row["used_bytes"] / row.get("available_bytes", row["size_bytes"])) >= CROWDED_POOL_PART:
                 yield Finding(
                     check="pool_full",
                     level=WARNING,

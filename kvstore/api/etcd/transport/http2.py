@@ -159,7 +159,8 @@ class Http2Server:
 
     def _enforce(self) -> None:
         """No connection is closed for what the pool's other users hold, which stays within their shares."""
-        while self.pool.used > self.pool.total and self.charged_bytes > self.pool.total // 2:
+        pool = self.pool
+        while pool.used > pool.floor and not pool.fits(0) and self.charged_bytes > pool.available // 2:
             max(self.connections, key=lambda one: one.charged.amount).disconnect("the node's buffers are full")
 
 
