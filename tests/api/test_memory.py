@@ -2,11 +2,13 @@
 
 import asyncio
 import socket
+from contextlib import closing
 
 import pytest
 
 from jepsen.sim.loop import simulated
 from kvstore.api.http.body import BodyReader
+from kvstore.api.http.connection import BoundedHandler
 from kvstore.api.stream.input_gate import InputGate
 from kvstore.api.stream.socket import STREAMS
 from kvstore.base.errors import Code
@@ -134,6 +136,25 @@ async def test_a_pipeline_beyond_the_pool_is_answered_in_full(start, count, size
     last = b"GET /healthz HTTP/1.1\r\nHost: 127.0.0.1\r\nConnection: close\r\n\r\n"
     assert (await api.raw(puts(count, size) + last, wait=60)).count(b"HTTP/1.1 200") == count + 1
     await until(lambda: memory.requests.used == 0)
+
+
+@pytest.mark.parametrize("late", [False, True])
+async def test_an_idle_connection_does_not_keep_a_body_that_was_refused(start, monkeypatch, late):
+    api, bodies, finish = await start(), [], BoundedHandler.finish_response
+
+    async def finish_response(handler, request, *arguments):
+        result = await finish(handler, request, *arguments)
+        if late:  # the end arrives before aiohttp looks for it
+            handler.front.data_received(b"x")
+        bodies.append(request.content)
+        return result
+
+    monkeypatch.setattr(BoundedHandler, "finish_response", finish_response)
+    _, writer = await asyncio.open_connection("127.0.0.1", api.port)
+    with closing(writer):
+        writer.write(b"PUT /nowhere HTTP/1.1\r\nHost: 127.0.0.1\r\nContent-Length: 999\r\n\r\n" + bytes(999 - late))
+        await until(lambda: bodies)
+        assert bodies[0].at_eof()
 
 
 async def test_a_wait_for_routes_ends_when_its_client_stops_sending(start):

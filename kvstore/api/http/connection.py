@@ -26,7 +26,7 @@ from contextlib import asynccontextmanager, suppress
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Protocol, cast
 
-from aiohttp import web
+from aiohttp import StreamReader, web
 
 from kvstore.api.http.connection_slots import OVER_SHARE, ConnectionSlots, SlotHolder
 from kvstore.api.http.problems import problem
@@ -99,6 +99,7 @@ class BoundedHandler(web.RequestHandler):
     """aiohttp's side of a connection."""
 
     front: Connection | None = None  # None unless connected, which breaks the reference cycle
+    unread: StreamReader | None = None  # the body of a request that has been answered
     _malformed = False
 
     async def finish_response(
@@ -107,11 +108,21 @@ class BoundedHandler(web.RequestHandler):
         if self.front is not None and not resp.prepared and not self.front.may_stay_open(resp.content_length or 0):
             resp.force_close()
         result = await super().finish_response(request, resp, start_time)
+        if not request.content.at_eof():
+            self.unread = request.content
+            self.drop_unread()
         if self.front is not None:
             self.front.response_sent(overloaded=resp.status == OVERLOADED_STATUS, keep_alive=bool(resp.keep_alive))
             if self._malformed and self.front.linger():
                 self.transport = None  # or aiohttp would close it now
         return result
+
+    def drop_unread(self) -> None:
+        """aiohttp would keep the end of an unread body until the next request, and no pool counts it."""
+        if (body := self.unread) is not None and body.is_eof():
+            self.unread = None
+            if body.exception() is None:
+                body.read_nowait()
 
     def resume_reading(self, resume_parser: bool = True) -> None:
         """Called whenever a handler has read a part of its body."""
@@ -247,6 +258,7 @@ class Connection(asyncio.Protocol):
             keepalive_timeout=_NEVER_SECONDS,  # aiohttp does not see fast-path requests; see _check_idle
             lingering_time=state.linger_seconds,
             max_line_size=REQUEST_LINE_BYTES_MAX,
+            read_bufsize=UNMETERED_BYTES // 2,  # it stops reading at twice that, until a handler has room for the body
             auto_decompress=False,
         )
         self._scanner = RequestScanner({} if state.fast_path is None else state.fast_path.wanted_headers)
@@ -399,6 +411,7 @@ class Connection(asyncio.Protocol):
                 return
         if not self._scanner.large_heads or self._charge_heads():
             self._handler.data_received(data)
+            self._handler.drop_unread()
         else:
             self._refuse_head(_NO_ROOM_FOR_HEADS)
 
