@@ -12,7 +12,9 @@ import ctypes
 import gc
 from collections.abc import Callable
 
-_M_ARENA_MAX = -8  # from malloc.h
+_M_TRIM_THRESHOLD, _M_MMAP_THRESHOLD, _M_ARENA_MAX = -1, -3, -8  # from malloc.h
+MAPPED_BYTES, MAPPED_BYTES_UNHURRIED = 128 << 10, 32 << 20  # glibc's first threshold, and the most that it raises it to
+MAPPED_FROM_PART, MAPPED_UNTIL_PART = 0.7, 0.6  # of the budget; a burst can fill the heap between two checks
 CHECK_SECONDS = 0.2
 PRESSURE_PART = 0.8  # of the budget; below it, keeping freed memory saves page faults
 GROWTH_PART = 1 / 16  # of the budget; garbage is collected again only after this much growth
@@ -36,10 +38,15 @@ async def release_under_pressure(
     """Runs until it is cancelled. `shed` is called at every check, to free what the node can do without."""
     library, now = _glibc(), asyncio.get_running_loop().time
     least = budget  # since the last collection
+    maps = False  # large blocks bypass the heap, so that freeing one returns it at once
     while True:
         began, used = now(), used_bytes() or 0
         least = min(least, used)
         shed()
+        if library is not None and maps != (used > (MAPPED_UNTIL_PART if maps else MAPPED_FROM_PART) * budget):
+            maps = not maps
+            library.mallopt(_M_MMAP_THRESHOLD, threshold := MAPPED_BYTES if maps else MAPPED_BYTES_UNHURRIED)
+            library.mallopt(_M_TRIM_THRESHOLD, 2 * threshold)  # as glibc sets it
         if used > PRESSURE_PART * budget:
             if used > least + GROWTH_PART * budget:
                 gc.collect()

@@ -105,6 +105,33 @@ async def test_a_node_reports_its_budget_and_serves_the_largest_requests_with_th
         assert b'kvstore_pool_bytes{kind="size",pool="renewals"}' in await cluster.ask("n1", "GET", "/metrics")
 
 
+FREES_AFTER_CHECKS = """
+import asyncio, sys
+from kvstore.cli.server.host_memory import anonymous_bytes
+from kvstore.system import allocator
+
+async def main(readings):
+    allocator.CHECK_SECONDS = 0
+    task = asyncio.create_task(allocator.release_under_pressure(lambda: readings.pop(0), 100))
+    while readings:
+        await asyncio.sleep(0)
+    task.cancel()
+
+asyncio.run(main([int(one) for one in sys.argv[1:]]))
+blocks = [b"x" * 1_000_000 for _ in range(50)]
+before = anonymous_bytes()
+blocks = blocks[9::10]
+print(before - anonymous_bytes())
+"""
+
+
+@pytest.mark.medium
+@pytest.mark.skipif(platform.libc_ver()[0] != "glibc", reason="only glibc needs this")
+@pytest.mark.parametrize(("percents", "at_once"), [(["75", "50"], False), (["75", "50", "75", "65"], True)])
+def test_large_blocks_are_returned_at_once_only_near_the_budget(percents, at_once):
+    assert (int(subprocess.check_output([sys.executable, "-c", FREES_AFTER_CHECKS, *percents])) > 30 * MIB) == at_once
+
+
 FREES_BETWEEN_LIVE_BLOCKS = """
 import asyncio, sys
 from kvstore.cli.server.host_memory import anonymous_bytes
