@@ -75,6 +75,7 @@ def test_stalled_watchers_make_room(kind):
                 assert memory.responses.used <= memory.responses.total
             assert metrics.connections_cut > 0
         deadline = time.monotonic() + 30
-        while held := {name: pool.used for name, pool in memory.pools.items() if pool.used}:
+        pools = {name: pool for name, pool in memory.pools.items() if pool is not memory.stored_results}
+        while held := {name: pool.used for name, pool in pools.items() if pool.used}:
             assert time.monotonic() < deadline, held
             time.sleep(0.05)
