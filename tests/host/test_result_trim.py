@@ -8,6 +8,7 @@ import pytest
 
 from kvstore.base.errors import Code
 from kvstore.base.limits import SESSION_WINDOW_MS
+from kvstore.base.pool import Hold
 from kvstore.host.result_trim import KEPT_MS, _equal_part
 from kvstore.operations import Batch, Get, Incr, Put
 from kvstore.state.sessions import NOT_KEPT
@@ -82,3 +83,20 @@ async def test_an_idle_shard_gives_up_its_expired_results():
         await asyncio.gather(*[leader.mutate(Put(1, b"k", b""), session=os.urandom(16)) for _ in range(200)])
         await asyncio.sleep(2)
         assert not any(one.table for one in sessions_of(world, FIRST_MORE))
+
+
+@pytest.mark.medium
+@simulated
+async def test_every_replica_counts_its_results_and_an_idle_shard_gives_way_to_other_pools():
+    async with World() as world:
+        leader = await leader_of_small_nodes(world)
+        memories = [node.environment.memory for node in world.nodes.values()]
+        for memory in memories:
+            memory.stored_results.floor = 1_000
+        await leader.put(b"large", b"v" * (PART_BYTES // 2))
+        await leader.mutate(Batch(1, [Put(0, b"k", b""), Get(0, b"large")]), session=os.urandom(16))
+        await asyncio.sleep(3)
+        assert all(memory.stored_results.used > PART_BYTES // 2 for memory in memories)
+        with Hold(leader.environment.memory.leases, "a", leader.environment.memory.account.total):
+            await asyncio.sleep(2)
+        assert all(memory.stored_results.used < PART_BYTES // 10 for memory in memories)
