@@ -11,10 +11,12 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import math
+from collections import Counter
 from collections.abc import Callable, Container
 from functools import partial
 
 from kvstore.admin import calls
+from kvstore.admin.overdraft import Overdrafts
 from kvstore.admin.peer_api import PeerClient
 from kvstore.admin.tenant_usage import LEASE_BYTES, Ledger, Meters, Report, ShardSize, Smoother, Usage
 from kvstore.base.errors import KVError, ReplicaStopped
@@ -49,6 +51,7 @@ class TenantReports:
         self._gossip = gossip
         self._policy = policy
         self._ledger = Ledger()
+        self._overdrafts = Overdrafts()
         self._metrics = host.environment.metrics
         self._operations, self._costs = Smoother(), Smoother()
         self._reported_at = self._full_at = self._summed_at = self._flushed_at = -math.inf
@@ -73,7 +76,8 @@ class TenantReports:
             full = loop.time() - self._full_at >= FULL_ROUND_SECONDS
             due = full or self.quotas() or self._rate_limits()
             if due and self._host.environment.cluster_version.allows(Feature.POLICY):
-                self._learn(await self._send(self._report(loop.time(), full=full)))
+                report = self._report(loop.time(), full=full)
+                self._learn(report, await self._send(report))
                 self._request_flush(loop.time())
             await asyncio.sleep(ROUND_SECONDS)
 
@@ -106,6 +110,7 @@ class TenantReports:
             self._operations.rates(operations, seconds),
             self._costs.rates(costs, seconds),
             {numbers[name]: int(count) for name, count in watches.items() if count and name in numbers},
+            {number: dict(meter.drawn) for number, meter in self.meters.items() if meter.drawn},
         )
 
     async def _send(self, report: Report) -> dict[int, Usage]:
@@ -119,13 +124,11 @@ class TenantReports:
                 return await self._peers.admin(address, calls.tenant_usage(report=report))
         return {}
 
-    def _learn(self, totals: dict[int, Usage]) -> None:
+    def _learn(self, report: Report, totals: dict[int, Usage]) -> None:
         for number, meter in self.meters.items():
-            usage = totals.get(number) or Usage(complete=False)
-            if not usage.complete:
-                usage.used_bytes = max(usage.used_bytes, meter.usage.used_bytes)
-                usage.leases = max(usage.leases, meter.usage.leases)
-            meter.usage = usage
+            meter.learn(totals.get(number) or Usage(complete=False))
+            if number in totals and (reported := report.drawn_by(number)):
+                meter.drawn -= Counter(reported)
 
     def _request_flush(self, now: float) -> None:
         """Only a flush can tell new data from overwrites, or size a delete. Quotas need it soon."""
@@ -151,7 +154,9 @@ class TenantReports:
         if now - self._summed_at >= ROUND_SECONDS / 2:  # visits every shard, so not once per node
             self._summed_at = now
             self._ledger.sum_sizes((route.id, route.keyspace) for route in self._router.routes()[2])
-        return self._ledger.usage_for(report.node, self._rate_limits(), max(1, len(self._members())))
+        totals = self._ledger.usage_for(report.node, self._rate_limits(), max(1, len(self._members())))
+        self._overdrafts.update(report, totals, self.quotas(), now)
+        return totals
 
 
 def _size_of(replica: Replica, state: ShardState) -> ShardSize:

@@ -8,6 +8,7 @@ Invariant: for one set of reports, the members' shares of a rate limit are posit
 from __future__ import annotations
 
 import math
+from collections import Counter
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field
 
@@ -41,6 +42,10 @@ class Report(msgspec.Struct, frozen=True):
     rates: Rates  # in operations, at the gate
     costs: Rates = {}  # in the units of `traits.cost`
     watches: dict[int, int] = {}  # by keyspace
+    drawn: dict[int, dict[str, int]] | msgspec.UnsetType = msgspec.UNSET  # `Meter.drawn`, by keyspace
+
+    def drawn_by(self, keyspace: int) -> dict[str, int]:
+        return {} if self.drawn is msgspec.UNSET else self.drawn.get(keyspace, {})
 
 
 class Usage(msgspec.Struct, omit_defaults=True):
@@ -58,6 +63,7 @@ class Usage(msgspec.Struct, omit_defaults=True):
     watches: int = 0
     sessions: int = 0  # a client has one in each shard that it writes to
     pins: int = 0  # a snapshot or backup has one in each shard
+    overdrawn: dict[str, int] | None = None  # bytes by kind of work. None: the collector is too old to bound them
 
 
 @dataclass(slots=True)
@@ -67,6 +73,15 @@ class Meter:
     admitted: int = 0
     refused: int = 0
     usage: Usage = field(default_factory=Usage)
+    drawn: Counter[str] = field(default_factory=Counter)  # bytes admitted at the quota and not yet reported, by work
+
+    def learn(self, usage: Usage) -> None:
+        if not usage.complete:
+            usage.used_bytes = max(usage.used_bytes, self.usage.used_bytes)
+            usage.leases = max(usage.leases, self.usage.leases)
+            if self.usage.overdrawn is not None:
+                usage.overdrawn = dict(Counter(usage.overdrawn) | Counter(self.usage.overdrawn))
+        self.usage = usage
 
 
 class Meters(dict[int, Meter]):

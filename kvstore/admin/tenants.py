@@ -9,6 +9,7 @@ from msgspec.structs import replace
 
 from kvstore.admin import calls
 from kvstore.admin.access import NodeAccess
+from kvstore.admin.overdraft import used_parts
 from kvstore.admin.policy import PolicyAdmin
 from kvstore.admin.tenant_reports import TenantReports
 from kvstore.admin.tenant_usage import Meter
@@ -31,6 +32,9 @@ ALARM_RAISES_BURST = 50
 _METRICS: Mapping[str, Callable[[Tenant, Meter], float]] = {
     "kvstore_keyspace_used_bytes": lambda _, meter: meter.usage.used_bytes,
     "kvstore_keyspace_quota_bytes": lambda tenant, _: tenant.quota_bytes,
+    "kvstore_keyspace_overdraft_used_ratio": lambda tenant, meter: max(
+        used_parts(meter.usage, tenant.quota_bytes).values()
+    ),
     "kvstore_keyspace_rate_limit": lambda tenant, _: tenant.rate_limit,
     "kvstore_keyspace_alarms": lambda tenant, _: len(tenant.alarms),
     "kvstore_keyspace_admitted_operations": lambda _, meter: meter.admitted,
@@ -75,6 +79,9 @@ class TenantAdmin:
             **_settings(tenant),
             "alarms": sorted({alarm.kind for alarm in tenant.alarms}),
             "used_bytes": meter.usage.used_bytes,
+            "overdrafts_used_up": [
+                work for work, part in used_parts(meter.usage, tenant.quota_bytes).items() if part >= 1
+            ],
             "operations_per_second": round(meter.usage.admitted_rate, 1),
             "refused_per_second": round(meter.usage.refused_rate, 1),
             "cost_per_second": round(meter.usage.cost_rate, 1),

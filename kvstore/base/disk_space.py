@@ -20,6 +20,7 @@ COUNTED_BYTES = 100 * GIB  # of a larger disk, fractions apply to this much,
 COUNTED_FILES_FACTOR = 10  # or to this many times the node's files
 LOW_FRACTION = 0.15
 LOW_FLOOR_FACTOR = 1.5
+OVERDRAFT_FLOOR_FACTOR = 0.25  # below one half, which free pages may make up when the disk becomes full
 
 
 def for_disk(size: int, disk_bytes: int) -> int:
@@ -51,6 +52,11 @@ class DiskSpace(msgspec.Struct, frozen=True):
     def low_bytes(self) -> int:
         """With less free space, the disk is nearly full."""
         return int(max(LOW_FRACTION * self.counted_bytes, LOW_FLOOR_FACTOR * self.floor_bytes))
+
+    @property
+    def has_overdraft(self) -> bool:
+        """Whether consumers may go on below the floor."""
+        return self.free_bytes > OVERDRAFT_FLOOR_FACTOR * self.floor_bytes
 
     @property
     def shortage(self) -> str:

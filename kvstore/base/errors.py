@@ -85,7 +85,7 @@ _ROWS = (
          "Retry with the same Idempotency-Key (or session and sequence number), or read the key to check."),
     _row(Code.OVERLOADED, 429, True, Retry.BACKOFF, 100, "The node is overloaded and rejected the request.",
          "Reduce the request rate, and retry after the indicated delay."),
-    _row(Code.DISK_FULL, 507, True, Retry.BACKOFF, 5_000, "The leader's disk is nearly full. Only deletes are allowed.",
+    _row(Code.DISK_FULL, 507, True, Retry.BACKOFF, 5_000, "The leader's disk is nearly full. It takes no new data.",
          "Delete keys or free disk space; writes resume automatically. `kvctl defrag` shrinks the files."),
     _row(Code.SESSION_EXPIRED, 410, True, Retry.NEVER, 0, "The write is too old for the store to detect a duplicate.",
          "If this was a retry, the write may have been applied: read the key to check. If it was the first "
@@ -117,7 +117,7 @@ REASONS: Mapping[str, CodeInfo] = {
     ),
     "quota_exceeded": replace(
         CODES[Code.DISK_FULL],
-        meaning="The keyspace has reached its storage quota. Only reads and deletes are allowed.",
+        meaning="The keyspace has reached its storage quota. It takes no new data, messages or runs.",
         hint="Delete keys, or raise the quota with `kvctl keyspaces set NAME --quota SIZE`.",
     ),
     "alarm_nospace": replace(

@@ -233,6 +233,10 @@ _GAUGES: Mapping[str, tuple[str, str]] = {
     "kvstore_keyspace_pins": ("keyspace", "Pins of open snapshots and backups, summed over the keyspace's shards."),
     "kvstore_keyspace_alarms": ("keyspace", "Raised etcd alarms."),
     "kvstore_keyspace_quota_bytes": ("keyspace", "Storage quota; 0 = none."),
+    "kvstore_keyspace_overdraft_used_ratio": (
+        "keyspace",
+        "The used part of the fullest overdraft beyond the quota. From 1 on, that kind of work is refused.",
+    ),
     "kvstore_keyspace_rate_limit": ("keyspace", "Cluster-wide limit in operations per second; 0 = none."),
     "kvstore_keyspace_refused_operations": ("keyspace", "Operations refused for a rate limit, quota or suspension."),
     "kvstore_keyspace_used_bytes": ("keyspace", "Cluster-wide size of keys, values and leases, without replication."),

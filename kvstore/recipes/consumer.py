@@ -49,7 +49,7 @@ class Consumer:
     async def claim(
         self, kv: Client, timeout: float | None, visibility: float, *, waits_for_room: bool = True
     ) -> Message | None:
-        """A claim is a write, so a full keyspace refuses it. Without `waits_for_room`, that raises immediately."""
+        """A full keyspace refuses a claim only once its overdraft is used up. That waits, if `waits_for_room`."""
         now, warned = asyncio.get_running_loop().time, False
         deadline = math.inf if timeout is None else now() + timeout
         self._callers += 1

@@ -30,6 +30,7 @@ from kvstore.base.pool import BULK, RENEWAL
 from kvstore.base.shards import Route, ShardDescriptor
 from kvstore.base.versions import Feature
 from kvstore.operations import Mutation, Put, ReadOperation, first_key, traits
+from kvstore.operations.begun_work import needs_free_disk
 from kvstore.operations.codec import FRAME_TOO_COSTLY
 from kvstore.operations.two_phase import Prepare
 from kvstore.replica import admin_command
@@ -396,7 +397,8 @@ class Replica:
             return refusal(frame.id, Code.TOO_LARGE, FRAME_TOO_COSTLY)
         if environment.disk_full:
             full = DiskFull(f"the disk of {environment.config.name} is nearly full: {environment.disk_space.shortage}")
-            if error := traits.over_limit(operations, traits.adds_data, full):
+            is_refused = needs_free_disk if environment.disk_space.has_overdraft else traits.adds_data
+            if error := traits.over_limit(operations, is_refused, full):
                 return refusal(frame.id, error.code, error.message)
         if not self.proposals.backlog.admits(lane):
             self.proposals.backlog.count_refusal()

@@ -1,7 +1,7 @@
 """Enforces each keyspace's suspension, alarms, storage quota and rate limit on the node that received the request.
 
 Invariant: the router retries none of the codes raised here, so a refused request never reaches a shard.
-Invariant: only admitted operations use up the rate limit.
+Invariant: only admitted operations use up the rate limit or an overdraft.
 Invariant: renewals and the cuts of backups have buckets of their own, so no debt of other operations delays them.
 """
 
@@ -29,6 +29,7 @@ from kvstore.operations import traits
 from kvstore.operations.leases import GrantLease
 from kvstore.operations.snapshots import CheckCut, TakeCut
 from kvstore.operations.traits import Operation
+from kvstore.service.quota import pass_quota
 
 BURST_SECONDS = 1.0
 RETRY_STEP_MS = 50  # few distinct delays, so that REST can reuse rendered refusals
@@ -99,10 +100,13 @@ class Tenants:
             if tenant is not None and write and tenant.alarms:
                 _enforce_alarms(tenant, operations)
             if write and meter.usage.leases >= KEYSPACE_LEASES_MAX:
-                _refuse(operations, _grants_lease, f"its limit of {KEYSPACE_LEASES_MAX:,} leases")
+                _refuse_leases(operations)
             if tenant is not None and write and 0 < tenant.quota_bytes <= meter.usage.used_bytes:
-                _refuse(operations, traits.adds_data, f"its quota of {tenant.quota_bytes:,} bytes")
-            if tenant is not None and tenant.rate_limit:
+                drawn = pass_quota(operations, meter, tenant.quota_bytes)
+                if tenant.rate_limit:
+                    self._limit_rate(keyspace, operations, cost, tenant.rate_limit, meter)
+                meter.drawn += drawn
+            elif tenant is not None and tenant.rate_limit:
                 self._limit_rate(keyspace, operations, cost, tenant.rate_limit, meter)
         except KVError as error:
             meter.refused += cost if error.reason else 0  # a mixed frame comes back in parts
@@ -188,10 +192,7 @@ def _enforce_alarms(tenant: Tenant, operations: Sequence[Operation]) -> None:
         raise error
 
 
-def _grants_lease(operation: Operation) -> bool:
-    return type(operation) is GrantLease
-
-
-def _refuse(operations: Sequence[Operation], adds: Callable[[Operation], bool], limit: str) -> None:
-    if error := traits.over_limit(operations, adds, QuotaExceeded(f"the keyspace has reached {limit}")):
+def _refuse_leases(operations: Sequence[Operation]) -> None:
+    limit = QuotaExceeded(f"the keyspace has reached its limit of {KEYSPACE_LEASES_MAX:,} leases")
+    if error := traits.over_limit(operations, lambda one: type(one) is GrantLease, limit):
         raise error

@@ -254,6 +254,13 @@ def test_keyspace_limits(keyspace, expected):
     assert ("no problems found;" in click.unstyle(summary(diagnose(one)))) == (not expected)
 
 
+def test_a_used_up_overdraft_is_named():
+    full = row("a", 0, quota_bytes=100, used_bytes=200)
+    (plain,), (spent,) = (diagnose(having(keyspaces=[full | one])) for one in ({}, {"overdrafts_used_up": ["runs"]}))
+    assert "overdraft" not in plain.why
+    assert "the overdraft for runs is used up" in spent.why
+
+
 def test_skipped_checks_are_named_once_for_each_cause():
     found = diagnose(having(skipped=[Skipped(("clock", "disk"), "too old", node=name) for name in ("n3", "n2")]))
     assert [(one.what, one.why) for one in found] == [("not checked on n2, n3: clock, disk", "too old")]

@@ -10,6 +10,7 @@ from kvstore.api.dashboard.warn_levels import is_short_of_space
 from kvstore.base.disk_space import DiskSpace, counted_bytes, floor_bytes
 from kvstore.base.errors import DiskFull
 from kvstore.base.limits import GIB, MIB
+from kvstore.recipes import Queue
 from kvstore.testing.local_cluster import LocalCluster
 from kvstore.testing.polling import until
 
@@ -68,6 +69,27 @@ async def test_the_floor_is_a_setting_and_a_refusal_has_the_figures(disk):
         await until(lambda: cluster.nodes["n1"].host.environment.disk_full)
         with pytest.raises(DiskFull, match=r"40,960 MiB are free.* 51,200 MiB \(--min-free-bytes\)"):
             await kv.put("k", "w", timeout=0.3)
+
+
+@pytest.mark.medium
+async def test_consumers_may_use_most_of_the_floor(disk):
+    disk.update(size=2 * TB, free=90 * GIB)
+    async with LocalCluster(1) as cluster, cluster.client(timeout=4) as kv:
+        jobs, environment = Queue(kv, "jobs"), cluster.nodes["n1"].host.environment
+        for value in "ab":
+            await jobs.enqueue(value)
+        disk.update(free=300 * MIB)
+        await until(lambda: environment.disk_full)
+        await jobs.nack(await jobs.claim(0), delay=0)
+        await jobs.extend(message := await jobs.claim(0))
+        for refused in (jobs.enqueue("c"), kv.put("k", "v", fence=message)):
+            with pytest.raises(DiskFull):
+                await refused
+        disk.update(free=200 * MIB)
+        await until(lambda: environment.disk_space.free_bytes == 200 * MIB)
+        await jobs.ack(message)
+        with pytest.raises(DiskFull):
+            await jobs.claim(0)
 
 
 READER = "import lmdb, os, sys; txn = lmdb.open(sys.argv[1], readonly=True).begin(); os._exit(0)"

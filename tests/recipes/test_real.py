@@ -175,7 +175,8 @@ def test_queue_misuse(kv):
 
 
 @pytest.mark.slow
-def test_a_full_keyspace_pauses_deliveries_and_says_why(node, caplog):
+def test_a_used_up_overdraft_pauses_deliveries_and_says_why(node, caplog, monkeypatch):
+    monkeypatch.setattr("kvstore.service.quota.overdraft_bytes", lambda *_: 0)
     ctl, registry, handled = Kvctl(node.endpoints[0]), CollectorRegistry(), []
     ctl("keyspaces", "create", "full")
     ctl("keyspaces", "set", "full", "--quota", "10KiB")

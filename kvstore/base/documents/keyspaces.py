@@ -68,6 +68,7 @@ class KeyspaceLimits(KeyspaceName, KeyspaceSettings, Warned):
 
 class KeyspaceUsage(KeyspaceSettings, total=False):
     used_bytes: Annotated[Count, since("0.3")]
+    overdrafts_used_up: Annotated[list[str], since("0.6", "The kinds of begun work that a full quota now refuses too.")]
     operations_per_second: Annotated[Amount, since("0.3")]
     refused_per_second: Annotated[Amount, since("0.3")]
     alarms: Annotated[list[Annotated[str, one_of(["CORRUPT", "NOSPACE"])]], since("0.4", "Raised etcd alarms.")]

@@ -103,12 +103,14 @@ def keyspace_limits(evidence: Evidence) -> Iterator[Finding]:
                 next=[f"kvctl keyspaces set {name} --rate-limit N"],
             )
         if quota and (used := row["used_bytes"]) >= QUOTA_WARNED * quota:
+            spent = " and ".join(row.get("overdrafts_used_up", ()))
             yield Finding(
                 check="quota",
                 level=BAD if used >= quota else WARNING,
                 what=f"keyspace {name} uses {bytes_text(used)} of its quota of {bytes_text(quota)}",
-                why="at the quota, writes that add data are refused",
-                next=[f"delete keys, or: kvctl keyspaces set {name} --quota SIZE"],
+                why="at the quota, new data, messages and runs are refused"
+                + (f"; so is begun work, since the overdraft for {spent} is used up" if spent else ""),
+                next=[f"delete keys or finished runs, or: kvctl keyspaces set {name} --quota SIZE"],
             )
         if row.get("leases", 0) >= LEASES_WARNED:
             yield Finding(

@@ -96,14 +96,17 @@ class Journal:
 
     async def persist(self, request: Callable[[], Awaitable[T]]) -> T:
         """Repeat an idempotent request until the store responds."""
-        pause = 0.05
+        pause, warned = 0.05, False
         while True:
             try:
                 return await request()
             except KVError as error:
                 if not is_outage(error):
                     raise
-                log.info("run %r is waiting for the store: %s", self.run.id, error)
+                report = log.info
+                if isinstance(error, DiskFull) and not warned:  # this outage may last until someone acts
+                    report, warned = log.warning, True
+                report("run %r is waiting for the store: %s", self.run.id, error)
             await asyncio.sleep(pause * self.kv.random.uniform(0.5, 1))
             pause = min(pause * 2, 2.0)
 
