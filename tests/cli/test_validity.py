@@ -6,10 +6,12 @@ from pathlib import Path
 
 import pytest
 
+from kvstore.cli.diagnosis.doctor_refusals import certificates
 from kvstore.cli.diagnosis.evidence import _own_certificate
 from kvstore.transport.certificates import make_ca, make_client, validity_of
 from tests.cli.conftest import Kvctl
 from tests.cli.doctor import evidence
+from tests.cli.sample_documents import status
 
 ctl = Kvctl("127.0.0.1:1")  # never asked
 HOSTS = "--host n1=10.0.0.1 --host n2=10.0.0.2 --host n3=10.0.0.3 --archive s3://b/p --s3-instance-role"
@@ -100,3 +102,11 @@ def test_doctor_counts_the_ca_of_its_own_certificate():
     _own_certificate(path, "cas", found)
     end = datetime.now(UTC) + timedelta(seconds=found.own_certificate_seconds)
     assert abs(end - validity_of(ca.cert, b"").end) < timedelta(minutes=1)
+
+
+def test_doctor_does_not_advise_renewing_under_an_ending_ca():
+    found = evidence()
+    found.statuses = {"n1": status(health={"certificate_seconds": {"node": 9e9, "ca": 60}})}
+    (finding,) = certificates(found)
+    assert finding.next[0].startswith("kvctl certs ca ")
+    assert not any("certs node" in one for one in finding.next)

@@ -17,6 +17,10 @@ DAY_SECONDS = 86_400
 CREDENTIAL_SECONDS = 14 * DAY_SECONDS
 LEASES_WARNED = KEYSPACE_LEASES_MAX * 9 // 10
 QUOTA_WARNED = 0.9
+REPLACE_CA = [
+    "kvctl certs ca --dir NEW  # renewing under the present CA does not help",
+    "change to it in three steps: docs/security.md#rotation, or for a bundle docs/production.md",
+]
 
 
 def _expiry(seconds: float) -> str:
@@ -33,7 +37,7 @@ def certificates(evidence: Evidence) -> Iterator[Finding]:
                     level=BAD if left < DAY_SECONDS else WARNING,
                     what=f"the {CERTIFICATE_NAMES.get(kind, kind)} of {name} {_expiry(left)}",
                     why="after the expiry, clients and peers cannot connect to the node, and it cannot restart",
-                    next=[renew] if kind == "node" else ["add a new CA to every node's and client's bundle", renew],
+                    next=[renew] if kind == "node" else REPLACE_CA,
                 )
     own = evidence.own_certificate_seconds
     if own is not None and own < CERTIFICATE_SECONDS:
@@ -42,7 +46,7 @@ def certificates(evidence: Evidence) -> Iterator[Finding]:
             level=WARNING,
             what=f"the client certificate in --cert-file {_expiry(own)}",
             why="after the expiry, the nodes refuse its connections",
-            next=["kvctl certs client NAME --force"],
+            next=["kvctl certs client NAME --force  # under a new CA, if the present one is what expires"],
         )
 
 
