@@ -73,6 +73,7 @@ class MembershipAdmin:
         self._quiet = QuietLog(logger)
         self._removing = asyncio.Lock()  # two concurrent removals could each rely on the other's node for quorum
         self._fetched: Records | None = None  # last copy fetched from a node with a meta replica
+        self.etcd_urls: dict[str, list[str]] = {}  # of this node, for its record
         self.replacement = ReplacementAdmin(
             host,
             router,
@@ -104,6 +105,9 @@ class MembershipAdmin:
         return [row | {"ailments": ailments.get(row["node_id"])} for row in rows]
 
     async def _current_rows(self, seconds: float | None = None) -> list[documents.Member]:
+        return self._member_rows(await self.records(seconds))
+
+    async def records(self, seconds: float | None) -> Records | None:
         """A node without the records fetches them, and falls back to its last copy, however old."""
         records = self._node.local_records()
         if records is None:
@@ -111,7 +115,7 @@ class MembershipAdmin:
                 records = await asyncio.wait_for(self._fetch_records(), seconds)
             except TimeoutError:
                 records = self._fetched
-        return self._member_rows(records or self._node.local_records(stale=True))
+        return records or self._node.local_records(stale=True)
 
     def member_counts(self) -> dict[str, float]:
         """Count members by state for metrics, using only local information."""
@@ -135,7 +139,10 @@ class MembershipAdmin:
         return {"cluster": admitted.cluster, "name": admitted.name}
 
     async def _admit(self, *, name: str, node_id: str, address: str, labels: dict[str, str]) -> calls.Admitted:
-        call = calls.join(name=name, node_id=node_id, address=address, labels=labels)
+        environment = self._environment
+        has_urls = node_id == environment.node and environment.cluster_version.allows(Feature.MEMBER_URLS)
+        urls = self.etcd_urls if has_urls else None
+        call = calls.join(name=name, node_id=node_id, address=address, labels=labels, etcd_urls=urls or None)
         return await self._node.at_leader(META_SHARD, call)
 
     async def remove_node(
@@ -173,7 +180,15 @@ class MembershipAdmin:
 
     # -- on the meta leader ------------------------------------------------------------------------------------------
 
-    async def _join_here(self, *, name: str, node_id: str, address: str, labels: dict[str, str]) -> calls.Admitted:
+    async def _join_here(
+        self,
+        *,
+        name: str,
+        node_id: str,
+        address: str,
+        labels: dict[str, str],
+        etcd_urls: dict[str, list[str]] | None = None,
+    ) -> calls.Admitted:
         await self.bind_founders()
         records = await self._current_records()
         if node_id in records.removed:
@@ -197,7 +212,7 @@ class MembershipAdmin:
             known = None
         reported = known.record.version if known is not None else ""  # set from its reports: meta/cluster_version
         version = __version__ if node_id == self._environment.node else reported
-        record = MemberRecord(name=name, node=node_id, address=address, labels=labels, version=version)
+        record = MemberRecord(name, node_id, address, labels, version, etcd_urls or {})
         if known is None or known.record != record:
             revision = known.revision if known else 0
             await self._node.write_meta(Cas(0, member_key(name), encode_member(record), revision))

@@ -330,6 +330,13 @@ class NodeAdmin:
     async def members(self, *, seconds: float | None = None) -> list[documents.Member]:
         return await self._membership.members(seconds=seconds)
 
+    async def member_records(self, *, seconds: float) -> Records | None:
+        return await self._membership.records(seconds)
+
+    def advertise_etcd(self, urls: dict[str, list[str]]) -> None:
+        """Call before this node registers."""
+        self._membership.etcd_urls = urls
+
     def member_counts(self) -> dict[str, float]:
         return self._membership.member_counts()
 

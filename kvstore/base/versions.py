@@ -54,6 +54,7 @@ class Feature(StrEnum):
     DELETE_PAGES = "recognizing a retried REST range delete after a split or merge"
     LOST_RECORDS = "continuing without a damaged record in a shard's only copy"
     ETCD_LIMITS = "changing an etcd keyspace's limits on transactions and requests"
+    MEMBER_URLS = "recording the etcd URLs of members"
 
 
 SINCE: Mapping[Feature, str] = {
@@ -84,6 +85,7 @@ SINCE: Mapping[Feature, str] = {
     Feature.DELETE_PAGES: "0.5.0",
     Feature.LOST_RECORDS: "0.6.0",
     Feature.ETCD_LIMITS: "0.6.0",
+    Feature.MEMBER_URLS: "0.6.0",
 }
 assert set(SINCE) == set(Feature)
 

@@ -138,6 +138,19 @@ class HostDriver:
             async with asyncio.timeout(TRANSFER_SECONDS_MAX):
                 await self.until(lambda: all(map(_is_taken, handed)))
 
+    async def store_commits(self) -> None:
+        """Before a stop: let the next start apply what this one has, even if it finds no leader."""
+        for replica in self.core.replicas.values():
+            if replica.state is not None and replica.state.dirty:
+                replica.raw.store_commit()
+                self.core.mark(replica)
+        self._run_iteration()
+        stored = asyncio.Event()
+        self.environment.log_store.submit([], stored.set)
+        with contextlib.suppress(TimeoutError):
+            async with asyncio.timeout(TRANSFER_SECONDS_MAX):
+                await stored.wait()
+
     async def until(self, condition: Callable[[], bool]) -> None:
         """Wait for a condition, checked after every iteration. Raises Unavailable if the node stops."""
         while not condition():

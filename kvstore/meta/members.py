@@ -26,6 +26,7 @@ class MemberRecord(msgspec.Struct, frozen=True, array_like=True):
     address: str
     labels: dict[str, str] = {}
     version: str = ""
+    etcd_urls: dict[str, list[str]] = {}  # by `EtcdAddress.named`; empty while the cluster version is below 0.6.0
 
 
 class Member(msgspec.Struct, frozen=True, array_like=True):

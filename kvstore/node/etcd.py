@@ -1,6 +1,7 @@
 """Runs the node's etcd listeners. Imported only if there is one, because it needs the `etcd` extra.
 
-A port is bound at startup but accepts only once its keyspace exists, so early clients wait instead of failing.
+A port is bound at startup but accepts only once the node has rejoined (etcd_rejoin.py), or after HOLD_SECONDS. Early
+clients therefore wait, or use another node, instead of getting an error or outdated data.
 """
 
 from __future__ import annotations
@@ -37,6 +38,7 @@ from kvstore.base.errors import Conflict, Invalid, KVError, StartRefused
 from kvstore.base.memory import Memory
 from kvstore.base.metrics import Metrics
 from kvstore.gossip.driver import GossipDriver
+from kvstore.node.etcd_rejoin import Rejoin
 from kvstore.node.etcd_urls import EtcdUrls, own_urls
 from kvstore.node.http import SHUTDOWN_SECONDS, bind_address
 from kvstore.router.router import ShardRouter
@@ -53,7 +55,7 @@ if TYPE_CHECKING:
 
 logger = logging.getLogger(__name__)
 
-HOLD_SECONDS = 10.0  # after this, clients get errors instead of waiting for the keyspace
+HOLD_SECONDS = 10.0  # so that a node without a quorum can be diagnosed
 RETRY_SECONDS = 0.1
 
 
@@ -86,7 +88,7 @@ class NodeEtcd:
         for one in config.etcd_listeners:
             listener = exits.enter_context(bind_address(one.address))
             self.sockets[one._replace(port=listener.getsockname()[1])] = listener
-        self.ready = False  # all keyspaces exist
+        self.ready = False  # all keyspaces exist, and all ports accept
         self.runners: list[ApiRunner] = []
         self._held: dict[EtcdAddress, EtcdSite] = {}
         self.http2: Http2Server | None = None
@@ -95,7 +97,9 @@ class NodeEtcd:
         """Build the servers. The caller then runs `open_listeners` and `urls.run`."""
         config, metrics, memory = self._config, self._metrics, parts.memory
         self._keyspaces = parts.admin.keyspaces
-        self.urls = EtcdUrls(config.name, own_urls(config, self.sockets), parts.gossip, parts.peers)
+        own = own_urls(config, self.sockets)
+        parts.admin.advertise_etcd(own)
+        self.urls = EtcdUrls(config.name, own, parts.gossip, parts.peers, parts.admin.member_records)
         parts.admin.dispatcher.add(calls.etcd_urls.handled_by(self.urls.describe))
         self.http2 = http2 = Http2Server(metrics, memory.responses, parts.slots, memory.lasting_tls)
         batcher = Batcher(memory)
@@ -103,6 +107,8 @@ class NodeEtcd:
         self._exits.push_async_callback(parts.admin.renewal_backlog.close)
         availability = Availability(parts.router, parts.peer_alive)
         self._exits.push_async_callback(availability.close)
+        self._rejoin = partial(Rejoin, parts.admin, availability, self.urls)
+        self._has_tenants = parts.authenticator.enabled
         methods = [one for module in (kv, watch, lock, election) for one in module.methods(batcher)]
         methods += lease.methods(batcher, RangeReader(batcher), availability, parts.admin.renewal_backlog.note)
         methods += self._snapshots(parts, availability).methods()
@@ -166,15 +172,14 @@ class NodeEtcd:
 
     async def open_listeners(self) -> None:
         """Raises StartRefused if a keyspace can never be served."""
-        creating = asyncio.ensure_future(self._create_keyspaces())
+        tasks = [asyncio.ensure_future(one) for one in (self._create_keyspaces(), *map(self._open, self._held))]
         try:
-            await asyncio.wait([creating], timeout=HOLD_SECONDS)
-            for address in list(self._held):
-                await self._open(address)
-            await creating
+            await asyncio.gather(*tasks)
+            self.ready = True
         finally:
-            creating.cancel()
-            await asyncio.gather(creating, return_exceptions=True)
+            for task in tasks:
+                task.cancel()
+            await asyncio.gather(*tasks, return_exceptions=True)
 
     async def _create_keyspaces(self) -> None:
         warnings, now = QuietLog(logger), asyncio.get_running_loop().time
@@ -192,11 +197,14 @@ class NodeEtcd:
                     )
                 missing.append(address)
                 await asyncio.sleep(RETRY_SECONDS)
-            else:
-                await self._open(address)
-        self.ready = True
 
     async def _open(self, address: EtcdAddress) -> None:
+        rejoin = self._rejoin()
+        try:
+            async with asyncio.timeout(HOLD_SECONDS):
+                await rejoin.wait(address.keyspace, and_others=self._has_tenants and not address.named)
+        except TimeoutError:
+            logger.warning("opening %s after %g s, although this node lacks %s", address, HOLD_SECONDS, rejoin.lacks)
         if (site := self._held.pop(address, None)) is not None:
             await site.start()
             logger.info("serving the etcd API of keyspace %s at %s", address.keyspace, address.address)

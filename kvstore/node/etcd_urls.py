@@ -1,12 +1,14 @@
 """The URLs at which the cluster's nodes serve the etcd API, for MemberList.
 
-A node's URLs change only with a restart, which raises its gossip incarnation, so each incarnation is asked once.
+The meta group's records say who the members are, and have their URLs. A running node is also asked for its own, because
+its record lacks them during an upgrade, and cannot change without a meta leader. They change only with a restart, which
+raises its gossip incarnation, so each incarnation is asked once.
 """
 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Iterable
+from collections.abc import Awaitable, Callable, Iterable
 
 from kvstore.admin import calls
 from kvstore.admin.peer_api import PeerClient
@@ -14,8 +16,10 @@ from kvstore.base.config import WILDCARD_HOSTS, EtcdAddress, NodeConfig, Phase, 
 from kvstore.base.errors import Invalid, KVError
 from kvstore.gossip.driver import GossipDriver
 from kvstore.gossip.member import Member
+from kvstore.meta.members import Records
 
 REFRESH_SECONDS = 2.0
+RECORDS_SECONDS = 0.5  # for the meta leader to respond; then the last copy is used
 
 Urls = dict[str, list[str]]
 
@@ -33,13 +37,23 @@ def own_urls(config: NodeConfig, bound: Iterable[EtcdAddress]) -> Urls:
 
 
 class EtcdUrls:
-    def __init__(self, name: str, own: Urls, gossip: GossipDriver, peers: PeerClient) -> None:
+    def __init__(
+        self,
+        name: str,
+        own: Urls,
+        gossip: GossipDriver,
+        peers: PeerClient,
+        records: Callable[..., Awaitable[Records | None]],
+    ) -> None:
         self._name = name
         self._own = own
         self._gossip = gossip
         self._peers = peers
+        self._fetch_records = records
+        self._records: Records | None = None
         self._known: dict[str, tuple[int, Urls]] = {}  # by node id, with the incarnation
         self._refreshing = asyncio.Lock()
+        self._fetching = asyncio.Lock()
 
     async def describe(self) -> calls.EtcdUrls:
         """The response to a peer."""
@@ -47,13 +61,27 @@ class EtcdUrls:
 
     async def of(self, named: str) -> Urls:
         """By node name, for the nodes with such a listener."""
-        await self._refresh()
-        members = sorted(self._others(), key=lambda one: not one.is_gone)  # a live node wins a reused name
-        nodes = {one.name: self._known[one.node][1] for one in members if one.node in self._known}
+        await self.learn_members()
+        records = self._records or Records([], {})
+        asked = [one for one in self._others() if one.node in self._known and one.node not in records.removed]
+        nodes = {one.name: self._known[one.node][1] for one in asked if one.is_gone}
+        nodes |= {one.record.name: one.record.etcd_urls for one in records.members if one.record.etcd_urls}
+        nodes |= {one.name: self._known[one.node][1] for one in asked if not one.is_gone}
         return {name: urls[named] for name, urls in {**nodes, self._name: self._own}.items() if named in urls}
 
+    async def learn_members(self) -> bool:
+        """Return whether this node has the records. Concurrent calls share their requests."""
+        await asyncio.gather(self._refresh(), self._refresh_records())
+        return self._records is not None
+
+    async def _refresh_records(self) -> None:
+        shared = self._fetching.locked()
+        async with self._fetching:
+            if not shared:
+                self._records = await self._fetch_records(seconds=RECORDS_SECONDS) or self._records
+
     async def run(self) -> None:
-        """Ask in advance, so that a node is still listed while it is down."""
+        """Ask in advance, so that a node whose record has no URLs is still listed while it is down."""
         while True:
             await self._refresh()
             await asyncio.sleep(REFRESH_SECONDS)

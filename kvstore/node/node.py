@@ -2,8 +2,8 @@
 
 Start: directory, stores, the check for a second process, HTTP server (founding members query each other), bootstrap or
 join, Raft groups, gossip.
-Stop: transfer leadership, leave gossip, finish requests in flight, stop the groups, close the stores. A kill at any
-point is equally safe.
+Stop: transfer leadership, leave gossip, finish requests in flight, store the commit indexes, stop the groups, close the
+stores. A kill at any point is equally safe.
 
 Invariant: no Raft group runs before `identity.cluster` is durable, and nothing is sent to a peer before
            `identity.boots` is, which orders the processes that have used the directory.
@@ -694,6 +694,7 @@ class Node:
                     await self.etcd.drain()
                 await self.gossip.leave()
                 await self.http.drain()  # needs the groups and the peer links
+                await self.host.store_commits()
         finally:
             self._stores = None
             try:

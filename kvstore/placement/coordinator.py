@@ -64,7 +64,7 @@ class Coordinator:
         self._reader = RecordReader()
         self._records: Records | None = None  # as of the last round
         self._peers: dict[str, str] | None = None  # as last set
-        self._registered = -1  # gossip incarnation at the last registration
+        self._registered = (-1, "")  # the gossip incarnation and the cluster version at the last registration
         self._register_at = 0.0
 
     async def run(self) -> None:
@@ -125,16 +125,16 @@ class Coordinator:
             self._set_peers(peers)
 
     async def _register(self) -> None:
-        """Register with the meta leader, periodically and whenever the gossip incarnation changes.
+        """Register with the meta leader, periodically and whenever the incarnation or the cluster version changes.
 
         A new incarnation means that this node refuted a report of its failure or departure, so it may have been
-        removed. If it was, this raises DuplicateName.
+        removed. If it was, this raises DuplicateName. A new version may allow more fields in the record.
         """
         loop = asyncio.get_running_loop()
         environment = self._environment
         own = self._gossip.member(environment.node)
-        incarnation = -1 if own is None else own.incarnation
-        if self._registered == incarnation and loop.time() < self._register_at:
+        current = -1 if own is None else own.incarnation, environment.cluster_version.text
+        if self._registered == current and loop.time() < self._register_at:
             return
         config = environment.config
         await self._actions.join(
@@ -143,7 +143,7 @@ class Coordinator:
             address=config.advertise_address,
             labels=dict(config.labels),
         )
-        self._registered = incarnation
+        self._registered = current
         self._register_at = loop.time() + ANNOUNCE_SECONDS * environment.rng.uniform(0.8, 1.2)
 
     def _check_version(self) -> None:

@@ -20,7 +20,7 @@ PROBE_SECONDS = 1.0  # between the reads of a replica that is cut off
 
 
 class ReplicaStatus(NamedTuple):
-    nodes: list[str]  # the ids of those that have a replica
+    nodes: dict[str, str]  # the names of those that have a replica, by id
     is_learner: bool
     leaders_seen: int
     commit_index: int
@@ -34,6 +34,7 @@ class Availability:
     def __init__(self, router: ShardRouter, peer_alive: Callable[[str], bool]) -> None:
         """`peer_alive` takes the id of a node that shares a group with this one."""
         self.keyspaces = router.keyspaces
+        self.revisions_read: dict[int, int] = {}  # by keyspace number: the highest that `note_revision` was given
         self._router = router
         self._peer_alive = peer_alive
         self._shards: dict[int, int] = {}  # by keyspace number
@@ -69,11 +70,19 @@ class Availability:
         replica = self._replica(keyspace)
         return None if replica is None or replica.state is None else replica.state.revision
 
+    def trails(self, keyspace: int, index: int) -> bool:
+        """Whether this node has a replica that has not applied the log up to this index."""
+        replica = self._replica(keyspace)
+        return replica is not None and replica.state is not None and replica.state.applied_index < index
+
+    def note_revision(self, keyspace: int, revision: int) -> None:
+        self.revisions_read[keyspace] = max(revision, self.revisions_read.get(keyspace, 0))
+
     def replica_status(self, keyspace: int) -> ReplicaStatus | None:
         if (replica := self._replica(keyspace)) is None or (state := replica.state) is None:
             return None
         return ReplicaStatus(
-            nodes=[one.node for one in state.descriptor.replicas],
+            nodes={one.node: self._router.environment.name_of(one.node) for one in state.descriptor.replicas},
             is_learner=replica.role_name == "learner",
             leaders_seen=replica.leaders_seen,
             commit_index=replica.raw.commit,
@@ -121,9 +130,17 @@ class Availability:
 
     async def can_read(self, keyspace: str) -> bool:
         """Whether a linearizable read succeeds."""
+        return await self.describe(keyspace) is not None
+
+    async def describe(self, keyspace: str) -> Described | None:
+        """The result of a linearizable read, unless that fails."""
+        number = self.keyspaces.numbers().get(keyspace, 0)
         timeout_ms = int(PROBE_TIMEOUT_MS * self._router.environment.config.timeout_scale)
         try:
             (result,), _, _ = await self._router.query(keyspace, [Describe(0)], timeout_ms=timeout_ms)
         except KVError:
-            return False
-        return isinstance(result, Described)
+            return None
+        if not isinstance(result, Described):
+            return None
+        self.note_revision(number, result.revision)
+        return result

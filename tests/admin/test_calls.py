@@ -111,7 +111,7 @@ set_credential_expiry {"name":"ann","created_ms":1,"expires_ms":0} PUBLIC_FIELDS
 import_limits {"entries":[TENANT]} {}
 """
 NESTED = {
-    "SUCCESSION": '"cluster":"c","former":"i","member":["n","j","a:1",{"zone":"z"},""]',
+    "SUCCESSION": '"cluster":"c","former":"i","member":["n","j","a:1",{"zone":"z"},"",{}]',
     "VERDICT": '{"shard":2,"index":9,"status":"consistent","majority_hash":null,"replicas":[]}',
     "USAGE": '{"node":"i","sizes":[[2,true,7,0,0,0,0]],"rates":{"1":[1.0,0.0]},"costs":{},"watches":{}}',
     "CREDENTIAL": '{"name":"ann","role":"admin","certificate":true}',

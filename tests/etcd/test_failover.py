@@ -117,7 +117,7 @@ def test_a_node_without_a_replica_asks_the_one_that_is_left():
 
 
 @pytest.mark.slow
-def test_a_node_that_restarts_without_the_meta_group_learns_the_keyspace_from_a_peer():
+def test_a_node_that_restarts_without_the_meta_group_learns_the_keyspace_from_a_peer(monkeypatch):
     with EtcdCluster(4) as cluster:
         revision = put_everywhere(cluster)
         meta = holders(cluster, 0)
@@ -125,14 +125,14 @@ def test_a_node_that_restarts_without_the_meta_group_learns_the_keyspace_from_a_
         for name in meta[:2]:
             cluster.kill(name)
         cluster.stop(outsider)
+        monkeypatch.setattr("kvstore.node.etcd.HOLD_SECONDS", 1.0)
         cluster.start(outsider)
 
         def status():
             with contextlib.suppress(Refused), GrpcClient(cluster.etcd_address(outsider)) as client:
                 return client.call("Status")
 
-        # Its own replica may answer, and stores its commit index only now and then (COMMIT_LAG_ENTRIES_MAX).
-        assert 1 <= eventually(status).header.revision <= revision
+        assert eventually(status).header.revision == revision
 
 
 @pytest.mark.slow

@@ -143,7 +143,7 @@ async def test_each_incarnation_of_a_peer_is_asked_for_its_urls_once():
         return call.decode_reply(answers[address])
 
     gossip = SimpleNamespace(members=lambda: [SimpleNamespace(member=one) for one in members.values()])
-    urls = EtcdUrls("self", {"": ["own"]}, gossip, SimpleNamespace(admin=admin))
+    urls = EtcdUrls("self", {"": ["own"]}, gossip, SimpleNamespace(admin=admin), lambda seconds: asyncio.sleep(0))
     assert await urls.of("") == {"self": ["own"], "new": ["first"]}
     assert await urls.of("other") == {}
     assert asked == ["new", "old", "down", "down"]

@@ -136,7 +136,7 @@ def hash_story(client):
         before = client.call("HashKV", revision=revision)
         client.call("Compact", revision=revision, physical=True)
         client.call("Defragment")
-        story += [client.call("HashKV", revision=revision) == before, hashed(revision), hashed(2), hashed(6), hashed(0)]
+        story += [client.call("HashKV", revision=revision).hash == before.hash, hashed(2), hashed(6), hashed(0)]
     return story
 
 

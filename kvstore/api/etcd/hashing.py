@@ -9,7 +9,6 @@ from __future__ import annotations
 
 import asyncio
 import zlib
-from collections import OrderedDict
 from contextlib import suppress
 from struct import Struct
 
@@ -27,7 +26,6 @@ from kvstore.operations.etcd import ANY_STALENESS, FUTURE_REVISION, Describe, De
 
 HASHES_MAX = 8  # in progress on a listener; each holds one page
 KEYSPACE_HASHES_MAX = 2
-REMEMBERED_MAX = 1_024
 NEVER_COMPACTED = -1
 _EMPTY = zlib.crc32(b"kvstore")  # clients take a hash of 0 for a failure
 _RECORD = Struct(">IIqqqq")
@@ -37,7 +35,6 @@ class Hasher:
     def __init__(self, privileges: Privileges) -> None:
         self._privileges = privileges
         self._slots = Pool(HASHES_MAX, keyspace_max=KEYSPACE_HASHES_MAX)
-        self._compactions: OrderedDict[tuple[int, int], int] = OrderedDict()  # by cluster ID and hashed revision
 
     def methods(self) -> list[Method]:
         return [
@@ -55,13 +52,6 @@ class Hasher:
         with self._privileges.require(call, "HashKV", "read"):
             state, checksum = await self._run(call, revision)
         header, compacted = call.header(state.revision), state.compacted or NEVER_COMPACTED
-        key = header.cluster_id, revision or state.revision
-        if revision == compacted:  # as in etcd, compacting at a revision does not change the response for it
-            compacted = self._compactions.get(key, compacted)
-        elif key[1] != compacted:
-            self._compactions[key] = compacted
-            if len(self._compactions) > REMEMBERED_MAX:
-                self._compactions.popitem(last=False)
         return pb.HashKVResponse(header=header, hash=checksum, compact_revision=compacted)
 
     async def _run(self, call: Call, revision: int) -> tuple[Described, int]:

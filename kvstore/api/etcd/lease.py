@@ -56,7 +56,6 @@ class Headers:
     def __init__(self, batcher: Batcher, availability: Availability) -> None:
         self._batcher = batcher
         self._availability = availability
-        self._revisions: dict[int, int] = {}  # by keyspace number: the highest that was read
         self._asked_at: dict[int, float] = {}
 
     def known(self, call: Call) -> Message:
@@ -67,7 +66,7 @@ class Headers:
             if now - self._asked_at.get(number, -math.inf) >= REVISION_READ_SECONDS:
                 self._asked_at[number] = now
                 self._read(call)
-        return call.header(max(1, applied or 0, self._revisions.get(number, 0)))
+        return call.header(max(1, applied or 0, self._availability.revisions_read.get(number, 0)))
 
     async def after_write(self, call: Call) -> Message:
         """The current revision, unless reading it is refused or slow."""
@@ -81,7 +80,7 @@ class Headers:
         number = self._number(call)
 
         def learn(_: Call, described: Described) -> None:
-            self._revisions[number] = max(described.revision, self._revisions.get(number, 0))
+            self._availability.note_revision(number, described.revision)
 
         reading = self._batcher.read(call, Describe(0), learn)
         reading.add_done_callback(asyncio.Future.exception)  # a failure is ignored

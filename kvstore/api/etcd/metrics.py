@@ -105,10 +105,10 @@ class Exporter:
         received = CounterMetricFamily("etcd_network_peer_received_bytes", "Bytes from a node.", labels=("From",))
         failed = CounterMetricFamily("etcd_network_peer_sent_failures", "Raft messages dropped.", labels=("To",))
         links, round_trips = self.links(), dict[tuple[str, ...], Histogram]()
-        for node in replica.nodes:
-            if (link := links.get(node)) is None or (member := self.gossip.member(node)) is None:
+        for node, name in replica.nodes.items():
+            if (link := links.get(node)) is None:
                 continue
-            labels = (f"{member_id(member.name):x}",)
+            labels = (f"{member_id(name):x}",)
             sent.add_metric(labels, link.bytes_sent)
             received.add_metric(labels, link.bytes_received)
             failed.add_metric(labels, link.messages_dropped)
