@@ -102,7 +102,7 @@ class Tenants:
             if write and meter.usage.leases >= KEYSPACE_LEASES_MAX:
                 _refuse_leases(operations)
             if tenant is not None and write and 0 < tenant.quota_bytes <= meter.usage.used_bytes:
-                drawn = pass_quota(operations, meter, tenant.quota_bytes)
+                drawn = pass_quota(operations, meter, tenant)
                 if tenant.rate_limit:
                     self._limit_rate(keyspace, operations, cost, tenant.rate_limit, meter)
                 meter.drawn += drawn

@@ -55,7 +55,6 @@ def test_writes_of_leases_succeed_while_reads_are_refused(client, monkeypatch):
 def test_at_a_limit_only_grants_are_refused(cluster, client, monkeypatch, limit):
     leases = [client.call("LeaseGrant", TTL=600).ID for _ in range(4)]
     if limit == "quota":
-        monkeypatch.setattr("kvstore.admin.overdraft.OVERDRAFT_LEASES", 1)
         assert rest(cluster, "PATCH", "keyspaces/etcd", {"quota_bytes": 4 * LEASE_BYTES})[0] == 200
     else:
         monkeypatch.setattr("kvstore.service.tenants.KEYSPACE_LEASES_MAX", 4)
