@@ -11,7 +11,7 @@ from __future__ import annotations
 
 import msgspec
 
-from kvstore.base.documents.feed import DiskRoom
+from kvstore.base import documents
 from kvstore.base.limits import GIB, MIB
 
 FLOOR_BYTES = 1 * GIB  # the default
@@ -63,7 +63,7 @@ class DiskSpace(msgspec.Struct, frozen=True):
         free, floor = self.free_bytes // MIB, self.floor_bytes // MIB
         return f"{free:,} MiB are free, and it needs {floor:,} MiB (--min-free-bytes) beyond its pending writes"
 
-    def describe(self) -> DiskRoom:
+    def describe(self) -> documents.DiskRoom:
         return {
             "free_bytes": self.free_bytes,
             "size_bytes": self.size_bytes,

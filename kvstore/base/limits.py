@@ -103,8 +103,6 @@ ROUTES_WAIT_MS_MAX = 30_000  # long-poll limit for route changes; proxies often 
 
 DISK_RESERVE_BYTES = 256 * MIB  # ballast file, released so that compaction can run on a full disk
 DEFRAG_SECONDS_MAX = 3_600  # how long a caller waits for the defragmentation of one node
-DISK_FREE_FRACTION_MIN = 0.05
-DISK_FREE_BYTES_MIN = 1 * GIB
 LMDB_MAP_BYTES = 256 * GIB  # sparse; only address space
 
 
@@ -130,13 +128,6 @@ class Limits:
     def raised_to(self, value_bytes: int) -> Limits:
         """The limits of a keyspace that allows values of this size, whatever the node's own limit."""
         return _with_values(self, value_bytes) if value_bytes > self.value_bytes_max else self
-
-
-def disk_free_bytes_min(
-    total_bytes: int, at_least: int = DISK_FREE_BYTES_MIN, fraction: float = DISK_FREE_FRACTION_MIN
-) -> int:
-    """With less free space, a disk of this size counts as full."""
-    return max(at_least, int(total_bytes * fraction))
 
 
 @lru_cache(maxsize=64)

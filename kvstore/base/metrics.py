@@ -193,7 +193,10 @@ _GAUGES: Mapping[str, tuple[str, str]] = {
         "Sizes of the log and the state, as in state_file. A kind ends in file, used (with free pages), reclaimable "
         "(those pages) or free (address space).",
     ),
-    "kvstore_disk_bytes": ("kind", "The data directory's file system: free, size."),
+    "kvstore_disk_bytes": (
+        "kind",
+        "The data directory's file system: free, size, and the thresholds low and floor.",
+    ),
     "kvstore_disk_full": ("", "1 while low disk space blocks writes."),
     "kvstore_unhealthy": ("reason", "1 for each reason in the node's health record."),
     "kvstore_probation_seconds": ("", "How much longer the node must stay healthy before it gets leaders again."),

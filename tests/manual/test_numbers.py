@@ -14,7 +14,7 @@ from docs.manual.assemble import ROOT
 from kvstore.api.rest.arguments import STALENESS_MS_DEFAULT
 from kvstore.api.rest.backup import BYTES_PER_SECOND_MAX
 from kvstore.backup.destination import RESUME_MS_MAX
-from kvstore.base import limits
+from kvstore.base import disk_space, limits
 from kvstore.base.limits import GIB, KIB, MIB
 from kvstore.base.memory import Memory
 from kvstore.cli.backups.backup import NICENESS, RATE_MIB
@@ -42,8 +42,10 @@ FIGURES = [
     ("CHANGELOG.md", "kvctl backup", RATE_MIB * MIB),
     ("docs/upgrades.md", "directory.*format", FORMAT_VERSION),
     ("docs/upgrades.md", "clean stop", FORMAT_VERSION_AT_REST),
-    ("docs/alerts.md", "disk.*free", 100 * limits.DISK_FREE_FRACTION_MIN),
-    ("docs/alerts.md", "disk.*free", limits.DISK_FREE_BYTES_MIN),
+    ("docs/failures.md", "A disk is .*full", disk_space.FLOOR_BYTES),
+    ("docs/failures.md", "A disk is .*full", disk_space.SMALL_DISK_BYTES),
+    ("docs/failures.md", "disk is nearly full", 100 * disk_space.LOW_FRACTION),
+    ("docs/failures.md", "percentages apply", disk_space.COUNTED_BYTES),
     ("docs/backup.md", "default|--rate", RATE_MIB * MIB),
     ("docs/limits.md", "backup", BYTES_PER_SECOND_MAX),
     ("docs/backup.md", "nice", NICENESS),
