@@ -156,6 +156,8 @@ def test_a_pool_that_stays_full(pool, used, shed, warns):
         "pools": {pool: {"used_bytes": used, "size_bytes": 100, "shed": shed}},
     }
     assert checks(having(statuses={"n2": status(memory=memory)})) == [("pool_full", WARNING)] * warns
+    memory["pools"][pool] |= {"size_bytes": 1_000, "available_bytes": 100}  # other pools hold the rest
+    assert checks(having(statuses={"n2": status(memory=memory)})) == [("pool_full", WARNING)] * warns
 
 
 @pytest.mark.parametrize(
