@@ -154,6 +154,7 @@ class NodeEtcd:
             authenticator=parts.authenticator,
             metrics=self._metrics,
             folder=self._config.data,
+            disk_space=lambda: parts.router.environment.disk_space,
         )
 
     def _make_exporter(self, parts: NodeParts, availability: Availability) -> Exporter:

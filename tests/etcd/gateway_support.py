@@ -28,7 +28,7 @@ def fetch(address, path, body=None, headers=None, *, method=None, tls=None):
 def all_methods():
     data = [method for module in (kv, watch, lock, election) for method in module.methods(Batcher())]
     data += lease.methods(Mock(), Mock(), Mock(), Mock())
-    needs = ("backups", "pieces", "relay", "availability", "authenticator", "metrics", "folder")
+    needs = ("backups", "pieces", "relay", "availability", "authenticator", "metrics", "folder", "disk_space")
     data += Snapshots(**dict.fromkeys(needs, Mock())).methods()
     parts = dict.fromkeys(("service", "availability", "authenticator", "admin", "client_urls", "disk_full"), Mock())
     return list(Endpoint("etcd", data, fixed=True, cluster_id="", node_name="", **parts).methods.values())

@@ -29,6 +29,7 @@ from kvstore.api.etcd.ranges import RETRY_SECONDS, WAIT_SECONDS_MAX
 from kvstore.api.etcd.rpc import Call, Method, RpcError, Status, Stream
 from kvstore.api.rest.backup import TOO_SLOW, BackupRelay, Pieces, Wanted, progress_deadline
 from kvstore.backup.frames import BackupDamaged, FrameReader, Kind, decode_header
+from kvstore.base.disk_space import DiskSpace
 from kvstore.base.errors import DamagedRecord, Forbidden, KVError, NotFound, ReplicaStopped, Retry, Unavailable
 from kvstore.base.limits import KIB
 from kvstore.base.metrics import Metrics
@@ -81,6 +82,7 @@ class Snapshots:
         authenticator: Authenticator,
         metrics: Metrics,
         folder: Path,
+        disk_space: Callable[[], DiskSpace],
     ) -> None:
         """`folder` is for temporary files."""
         self._backups = backups
@@ -90,6 +92,7 @@ class Snapshots:
         self._authenticator = authenticator
         self._metrics = metrics
         self._folder = folder
+        self._disk_space = disk_space
         self._running = Pool(RUNNING_MAX)
 
     def methods(self) -> list[Method]:
@@ -135,11 +138,8 @@ class Snapshots:
     async def _convert(self, call: Call, route: Route, stream: Stream) -> None:
         """Raises _SourceFailed only before the first response."""
         try:
-            floor = self._backups.environment.disk_space.floor_bytes
-            async with (
-                _converter(self._folder, free_bytes_wanted(floor)) as (reader, writer),
-                progress_deadline() as moved,
-            ):
+            keep_free = free_bytes_wanted(self._disk_space().floor_bytes)
+            async with _converter(self._folder, keep_free) as (reader, writer), progress_deadline() as moved:
                 revision = await self._feed(call, route, writer, moved)
                 (remaining,) = from_backup.SIZE.unpack(await reader.readexactly(from_backup.SIZE.size))
                 header, slices = call.header(revision), call.slices()
