@@ -272,6 +272,7 @@ class Overloaded(KVError):
 
 class DiskFull(KVError):
     code = Code.DISK_FULL
+    keyspace: str | None = None  # of the refused write; set by the client
 
 
 class SessionExpired(KVError):

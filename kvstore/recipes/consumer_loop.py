@@ -23,6 +23,7 @@ from typing import Any, TypeVar
 from prometheus_client import CollectorRegistry
 
 from kvstore.client import Client
+from kvstore.recipes import no_room
 from kvstore.recipes.arguments import checked_count, checked_seconds
 from kvstore.recipes.bridge import C, Resource
 from kvstore.recipes.consumer_metrics import ConsumerMetrics
@@ -150,6 +151,8 @@ class _Slots:
                 self._metrics.messages[outcome].inc()
             if overran is not None:
                 await self._leave_behind(slot, overran)
+            if message.handling.found_no_room and not self._closing:
+                await asyncio.sleep(no_room.WAIT_SECONDS)
 
     async def _leave_behind(self, slot: int, handling: asyncio.Task[BaseException | None]) -> None:
         if (earlier := self._left_behind.get(slot)) is not None and not earlier.done():
@@ -213,6 +216,9 @@ class _Slots:
 
     async def _settle(self, message: Message, error: BaseException | None) -> str:
         by_handler, source = message.handling.settling, self._source
+        if no_room.found_no_room(self._kv, error):
+            self._warn(message, f"does not count, and is repeated until the store has room: {error}")
+            message.handling.found_no_room, error = True, None
         try:
             if error is not None:
                 self._warn(message, "failed", error)
@@ -221,7 +227,7 @@ class _Slots:
                     return "retried"
                 log.error("queue %r: message %s is now a dead letter", source.name, message.id)
                 return "dead"
-            if message.handling.abandoned:
+            if message.handling.abandoned or message.handling.found_no_room:
                 await self._persist("release", partial(source.release, message))
                 return "released"
             await self._persist("acknowledge", partial(source.ack, message))

@@ -14,7 +14,7 @@ import random
 from collections.abc import Callable, Coroutine
 from typing import Any, Protocol
 
-from kvstore.base.errors import Code, Forbidden, KVError, Locked, NotFound, Overloaded, Unavailable
+from kvstore.base.errors import Code, DiskFull, Forbidden, KVError, Locked, NotFound, Overloaded, Unavailable
 from kvstore.base.limits import BATCH_OPERATIONS_MAX, ETCD_REQUEST_BYTES_MAX, REQUEST_BYTES_MAX
 from kvstore.base.shards import Route
 from kvstore.base.time_corrections import UNCORRECTED, Corrections
@@ -151,7 +151,10 @@ class Dispatcher:
     def fail(self, pending: Pending, error: KVError) -> None:
         """End it with the error, or with an unknown outcome if an attempt may have taken effect."""
         if not pending.future.done():
-            pending.future.set_exception(final_error(error, uncertain=pending.uncertain))
+            error = final_error(error, uncertain=pending.uncertain)
+            if isinstance(error, DiskFull):
+                error.keyspace = self._keyspace
+            pending.future.set_exception(error)
         self.settle(pending)
 
     def close(self, error: KVError) -> None:

@@ -15,6 +15,7 @@ from typing import Any, TypeVar
 from msgspec.structs import replace
 
 from kvstore.client import Found, Get, Transaction, TransactionTooSlow, Unauthenticated
+from kvstore.recipes import no_room
 from kvstore.recipes.django_connections import RecycledConnections, refuse_quiet_rollback, repair_async_connections
 from kvstore.recipes.tasks import has_left_a_thread, is_closing, is_ctrl_c, spawn
 from kvstore.runs.limits import TIME_MAX
@@ -159,7 +160,11 @@ class Attempt:
             return None
         except Exception as error:
             await self._progress.save()
-            return self._failed(error)
+            if not no_room.found_no_room(self._journal.kv, error) or isinstance(error, self._step.no_retry):
+                return self._failed(error)
+            log.warning("step %r of run %r is waiting for room: %s", self._step.name, self._journal.run.id, error)
+        await asyncio.sleep(no_room.WAIT_SECONDS)
+        return None
 
     async def _commit(self) -> Entry | None:
         journal, limit = self._journal, self._step.timeout or TRANSACTION_SECONDS
