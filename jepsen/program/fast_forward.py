@@ -95,7 +95,7 @@ def _has_work(leader: Replica) -> bool:
     assert leader.state is not None
     locks = leader.state.locks
     loading = leader.countdown.loading or leader.lease_clock.countdown.loading
-    uncommitted = leader.leads is None or leader.holds_requests or leader.maintainer.pending(Expire)
+    uncommitted = leader.leads is None or leader.opening or leader.holds_requests or leader.maintainer.pending(Expire)
     return bool(locks.parts or locks.commits or loading or uncommitted)
 
 

@@ -39,6 +39,7 @@ EXPIRING_MAX = 8_192  # keys in the node's pending steps; beyond that, a shard h
 CROWDED_KEYS_MAX = 8_192  # expired while the memory tables are nearly full; more wait for a flush
 BYTES_PER_KEY = 256  # of values, which history keeps, count as one more key towards those two limits
 LOCKED_RETRY_MS = 100
+OPENING_MS_MAX = 1_000  # so a mass expiry does not prolong an outage by more
 STALL_MS = 250  # a tick this late may precede renewals that have arrived but were not read yet
 BEHIND_MS = 1_000  # a leader whose oldest proposal has waited this long is behind
 BEHIND_CHECK_MS = 100
@@ -77,6 +78,8 @@ class Upkeep:
                 replica.lease_clock.serve(replica.raw.term, replica.stamp_now)
             if replica.may_propose and replica.maintainer.configure(state, replica.raw.term):
                 self._mark(replica)
+            if replica.opening and replica.leads is not None:
+                self._open(replica, state, self._environment.clock.boot_ms())
 
     def on_peer_up(self, node: str) -> None:
         """The peer may have restarted, and then does not know how long it was down."""
@@ -141,6 +144,8 @@ class Upkeep:
 
     def _visit(self, replica: Replica, state: ShardState, now_ms: int) -> None:
         countdown, leases = replica.countdown, replica.lease_clock
+        if replica.opening and replica.leads is not None:
+            self._open(replica, state, now_ms)
         if state.deletion is not None:  # its steps follow each other without a visit, unless they wait for a flush
             self._is_due(replica, now_ms + 1, now_ms)
         expires = replica.may_propose and bool(state.timers.elapsed) and not state.holds_expiry
@@ -175,6 +180,23 @@ class Upkeep:
         if not expires:
             self._load(replica, state, countdown, now_ms)
         self._load(replica, state, leases.countdown, now_ms)
+
+    def _open(self, replica: Replica, state: ShardState, now_ms: int) -> None:
+        """Let requests through once the keys that fell due before this leader began are deleted.
+
+        Invariant: after a time without a leader, no request reads or revives such a key, unless deleting them all
+                   takes longer than OPENING_MS_MAX.
+        """
+        since_ms = replica.opening_since_ms = replica.opening_since_ms or now_ms
+        replica.countdown.refresh()
+        queue = replica.countdown.queue
+        is_due = any(at is not None and at <= since_ms for at in (queue.earliest(), queue.read_at()))
+        has_overdue = bool(state.timers.elapsed) and (is_due or replica.maintainer.pending(Expire) > 0)
+        if has_overdue and now_ms < since_ms + OPENING_MS_MAX:
+            self._is_due(replica, now_ms + 1, now_ms)
+        else:
+            replica.opening = False
+        self._mark(replica)
 
     def _load(
         self, replica: Replica, state: ShardState, countdown: Countdown, now_ms: int, *, keep_due: bool = False

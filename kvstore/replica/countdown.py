@@ -3,7 +3,7 @@
 Every replica counts from the moment it applies a timer's entry, so a new leader simply continues. It holds only the
 timers that are due next (timer_queue.py). It loads the others in steps when their time approaches, and derives their
 deadlines from timelines: its own, or the checkpoints if it did not see them start, as after a restart.
-What it loads or replays after a restart counts from when its log had it, if that is known (storage/log/horizon.py).
+What it loads or applies after an outage counts from when its log had it, if that is known (`GroupLog.known_at`).
 
 Invariant: a deadline is at least the timer's duration after a leader created its entry. The wall clock is never read.
 """

@@ -18,7 +18,7 @@ Invariant: a write is refused definitely only if it was never proposed, another 
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 
 import msgspec
 
@@ -127,7 +127,7 @@ class Proposals:
                 return True
         return False
 
-    def take_due(self, *, only_admin_commands: bool = False) -> list[WriteRequest]:
+    def take_due(self, only: Callable[[WriteRequest], bool] | None = None) -> list[WriteRequest]:
         """Remove the staged requests that may be proposed now, and drop expired ones. Pass the result to `propose`."""
         staged, self.staged, self.staged_bytes, self._has_renewals = self.staged, [], 0, False
         due: list[WriteRequest] = []
@@ -135,7 +135,7 @@ class Proposals:
         for request in staged:
             if request.reply is None:
                 self._uncount((request,))
-            elif (type(request) is AdminRequest) if only_admin_commands else (room > 0 or _renews_leases(request)):
+            elif only(request) if only else (room > 0 or _renews_leases(request)):
                 due.append(request)
                 room -= request.cost
             else:
@@ -291,6 +291,15 @@ class Proposals:
         while self.proposed:
             for request in self._pop().requests:
                 request.expire()
+
+
+def is_admin_command(request: WriteRequest) -> bool:
+    return type(request) is AdminRequest
+
+
+def ignores_ttls(request: WriteRequest) -> bool:
+    """Whether it may pass before overdue keys are deleted. The leader's own steps list no operations."""
+    return not request.write.operations or _renews_leases(request)
 
 
 def _renews_leases(request: WriteRequest) -> bool:

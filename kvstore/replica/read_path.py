@@ -95,7 +95,7 @@ def _answer_by_lease(replica: Replica, request: ReadRequest) -> bool:
     """Answer under the leader lease. Return False if the read needs a ReadIndex round instead."""
     state, raw, environment = replica.state, replica.raw, replica.environment
     clock = environment.clock
-    if state is None or state.merging is not None:
+    if state is None or state.merging is not None or replica.opening:
         return False
     if state.applied_index < raw.commit or not raw.lease_valid(clock.boot_ms()):
         return False

@@ -48,7 +48,7 @@ from kvstore.replica.lock_waits import LockWaits
 from kvstore.replica.losses import Losses
 from kvstore.replica.maintainer import FULL_DISK, Maintainer
 from kvstore.replica.membership import was_removed
-from kvstore.replica.proposals import Proposals
+from kvstore.replica.proposals import Proposals, ignores_ttls, is_admin_command
 from kvstore.replica.read_queue import Reads
 from kvstore.replica.requests import AdminRequest, ReplyTo, WriteRequest, refusal
 from kvstore.replica.routes import route_of
@@ -81,8 +81,9 @@ class Replica:
         "__dict__", "_deposed_at_ms", "_freezing", "_held_at_ms", "_leader_term", "_led", "_probes", "_route_touched",
         "_routed", "bulk_reads", "committed", "condition", "countdown", "environment", "failed", "group", "healing",
         "installing", "large_results", "leaders_seen", "lease_clock", "loading", "lock_waits", "log", "losses",
-        "maintainer", "node_of", "on_empty_entry", "operations_read", "peers_gone", "proposals", "raw", "reads",
-        "removed", "removed_at_ms", "replica_id", "settled_as", "splits", "stamps", "starting", "state",
+        "maintainer", "node_of", "on_empty_entry", "opening", "opening_since_ms", "operations_read", "peers_gone",
+        "proposals", "raw", "reads", "removed", "removed_at_ms", "replica_id", "settled_as", "splits", "stamps",
+        "starting", "state",
     )  # fmt: skip
 
     countdown: Countdown  # exists once there is a state
@@ -137,9 +138,12 @@ class Replica:
         self.loading: Loading | None = None  # the first of them, if it is large
         self._held_at_ms = -1  # start of the wait for a merge source; -1 = not waiting
         self._deposed_at_ms = -1  # when leadership was lost with proposals pending; -1 = none, or already handled
+        self.opening = False  # keys may have fallen due without a leader, so requests wait; see `Upkeep._open`
+        self.opening_since_ms = 0  # when it began to lead; 0 = not yet
         if state is not None:
             known_at = log.known_at(state.applied_index)  # not for leases: their holders could not renew meanwhile
             self.countdown = Countdown(state.timers, environment.clock, environment.timer_pool, known_at)
+            self.opening = known_at is not None
             self.lease_clock = LeaseClock(state, environment)
             self.learn_membership()
             self.note_locks()
@@ -223,7 +227,7 @@ class Replica:
             return False
         if self.raw.has_ready():
             return True
-        return self.proposals.are_due and not self.holds_requests
+        return self.proposals.are_due and not (self.holds_requests or self.opening)
 
     @property
     def is_frozen(self) -> bool:
@@ -507,7 +511,9 @@ class Replica:
         """Turn the due requests into entries. The replica must not be failed, installing or starting."""
         environment, proposals, stamps = self.environment, self.proposals, self.stamps
         held = self.holds_requests
-        if not (held or proposals.are_due) or not (due := proposals.take_due(only_admin_commands=held)):
+        if not (held or proposals.are_due):
+            return
+        if not (due := proposals.take_due(is_admin_command if held else ignores_ttls if self.opening else None)):
             return
         issued_at = commands = 0
         for request in due:
@@ -580,6 +586,12 @@ class Replica:
             raw.term,
             self.leader_node or "unknown",
         )
+        self.opening_since_ms = 0
+        if raw.role == Role.PRE_CANDIDATE and self.state is not None:  # the leader is lost; a transfer skips this role
+            self.log.note_known(self.environment.clock.boot_ms() + 1)  # the last writes may be applied much later
+            self.opening |= bool(self.state.timers.elapsed) or self.state.applied_index < self.log.last_index()
+        elif raw.role == Role.FOLLOWER and raw.leader_id:
+            self.opening = False
         if raw.role == Role.LEADER:
             self._deposed_at_ms = -1
         else:

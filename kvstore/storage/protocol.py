@@ -112,8 +112,11 @@ class GroupLog(LogReader, Protocol):
     def bytes_behind(self, index: int) -> int:
         """Estimate the bytes that compacting up to and including `index` would free."""
 
+    def note_known(self, at_ms: int) -> None:
+        """Note that the whole log existed by this time on the boot clock, unless an earlier time is known for that."""
+
     def known_at(self, index: int) -> int | None:
-        """A time before this start, on the boot clock, by which the log up to `index` existed. None without proof."""
+        """A time by which the log up to `index` existed: a noted one, or one from before this start."""
 
 
 class LogStore(Protocol):

@@ -7,6 +7,7 @@ import pytest
 
 from jepsen.sim import machine
 from kvstore.client import KVError
+from kvstore.host.upkeep import Upkeep
 from tests.node.clocks import client, set_clocks
 from tests.node.simulated import HOUR_MS, simulated_nodes
 
@@ -63,6 +64,43 @@ async def test_a_key_that_fell_due_meanwhile_goes_at_once_and_a_lease_keeps_its_
     restarted = now()
     assert await life_of(nodes, "code", restarted) < 1
     assert await life_of(nodes, "leased", restarted) > 10
+
+
+async def assert_waiting_requests_find_the_keys_gone(nodes, down):
+    for key in ("code", "session"):
+        await put(nodes, key, 5)
+    async with client(nodes) as kv:
+        await kv.delete("hits")
+        await kv.incr("hits", 100, ttl=5)
+        nodes.cluster.kill(*down)
+        await asyncio.sleep(20)
+        requests = asyncio.gather(kv.get("code"), kv.set_ttl("session", 300), kv.incr("hits", ttl=60))
+        nodes.cluster.start(*down)
+        assert await requests == [None, False, 1]
+
+
+@pytest.mark.parametrize("down", [["n1", "n2", "n3"], ["n1", "n2"], ["n2", "n3"]])
+@simulated_nodes()
+async def test_no_request_reads_or_revives_a_key_that_fell_due_in_an_outage(nodes, monkeypatch, down):
+    expire, first = Upkeep._expire, {}
+
+    def late(upkeep, replica, state, now_ms):
+        """So that the requests arrive between the election and the expiry."""
+        if now_ms > first.setdefault((replica.group, replica.raw.term), now_ms) + 700:
+            expire(upkeep, replica, state, now_ms)
+
+    monkeypatch.setattr(Upkeep, "_expire", late)
+    await assert_waiting_requests_find_the_keys_gone(nodes, down)
+
+
+@simulated_nodes(count=1)
+async def test_keys_that_cannot_be_deleted_hold_up_requests_only_for_a_second(nodes):
+    await put(nodes, "code", 5)
+    await outage(nodes, 20)
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(Upkeep, "_expire", lambda *_: None)
+        restarted = now()
+        assert 1 < await life_of(nodes, "absent", restarted) < 2
 
 
 @simulated_nodes()

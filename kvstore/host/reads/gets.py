@@ -164,7 +164,7 @@ class GetQueue:
             if shard is None:
                 continue
             replica = shard.replica
-            if replica.failed or replica.installing or replica.starting or replica.holds_requests:
+            if replica.failed or replica.installing or replica.starting or replica.opening or replica.holds_requests:
                 continue
             voters = self._voters.quorum(replica)
             index = replica.raw.shared_read_index(voters)

@@ -49,7 +49,7 @@ class AnswerTime:
 
 def wants_round(replica: Replica) -> bool:
     """Whether the replica has waiting reads and may start a round."""
-    stands_still = replica.failed or replica.installing or replica.starting
+    stands_still = replica.failed or replica.installing or replica.starting or replica.opening
     return replica.reads.can_begin and not stands_still and not replica.holds_requests
 
 

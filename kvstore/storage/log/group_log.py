@@ -58,7 +58,7 @@ class GroupLogView:
         self._mark_due = 0  # the cumulative size at which to take the next sample
         self._total = 0
         self._base = 0
-        self._inherited = (0, 0)  # the log up to an index, which existed by a time
+        self._known = (0, 0)  # the log up to an index, which existed by a time
 
     # -- LogReader
 
@@ -117,8 +117,12 @@ class GroupLogView:
         at = bisect_right(self._marks, index, key=lambda mark: mark[0])
         return max(self._marks[at - 1][1] - self._base, 0) if at else 0
 
+    def note_known(self, at_ms: int) -> None:
+        if self._known[0] < self._last:
+            self._known = (self._last, at_ms)
+
     def known_at(self, index: int) -> int | None:
-        last, at_ms = self._inherited
+        last, at_ms = self._known
         return at_ms if 0 < index <= last else None
 
     @property
@@ -149,11 +153,7 @@ class GroupLogView:
         self._cache_bytes = 0
         self._marks.clear()
         self._total = self._base = self._mark_due = 0
-        self._inherited = (0, 0)
-
-    def inherit(self, at_ms: int) -> None:
-        """Note that all that has been loaded existed by then."""
-        self._inherited = (self._last, at_ms)
+        self._known = (0, 0)
 
     def load_entry(self, *, index: int, term: int, data_bytes: int) -> None:
         """Register an entry found on disk. Call in index order."""
@@ -244,8 +244,8 @@ class GroupLogView:
             f"group {self.group}: entry {first} is in the compacted prefix (up to {self._start})"
         )
         assert first <= self._last, f"group {self.group}: entry {first} would leave a gap after {self._last}"
-        last, at_ms = self._inherited
-        self._inherited = (min(last, first - 1), at_ms)
+        last, at_ms = self._known
+        self._known = (min(last, first - 1), at_ms)
         cache_first = self._cache_first
         self._total -= self._evict(max(first, cache_first), self._last + 1)
         while self._marks and self._marks[-1][0] >= first:

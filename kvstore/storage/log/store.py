@@ -184,7 +184,7 @@ class EnvLogStore(ABC):
         damaged_at = lost if lost > max(verify_from, view.last_index()) else 0
         self._views[group] = view
         if self._horizon is not None and self._horizon.inherited_ms is not None:
-            view.inherit(self._horizon.inherited_ms)
+            view.note_known(self._horizon.inherited_ms)
         if damaged_at or last_found > view.last_index():
             self._drop_tail(view, last_found, damaged_at)
         if garbage is not None:
