@@ -21,6 +21,7 @@ from pathlib import Path
 
 import lmdb
 
+from kvstore.base.disk_space import floor_bytes
 from kvstore.base.errors import DiskFull, KVError, StartRefused, StorageFault, Unavailable
 from kvstore.base.limits import JOURNAL_BYTES_MAX, MIB
 from kvstore.storage.disk_watch import disk_space
@@ -155,7 +156,7 @@ def is_wasteful(file: Mapping[str, int]) -> bool:
 
 def require_space(folder: Path, size: int) -> None:
     """Raises DiskFull unless a copy of this size fits."""
-    free, _ = disk_space(folder)
-    needed = size + HEADROOM_BYTES
+    free, total = disk_space(folder)
+    needed = size + min(HEADROOM_BYTES, floor_bytes(total, None) // 2)  # so a small disk that is full can recover
     if free < needed:
         raise DiskFull(f"defragmenting {folder} needs {needed // MIB} MiB of free space, but {free // MIB} MiB is free")

@@ -119,9 +119,10 @@ async def test_failed_copy_leaves_the_store_running(disk, monkeypatch) -> None:
     with pytest.raises(Unavailable, match="setquota"):
         await store.defragment()
     assert not (disk.folder / "state" / COPY_FILE).exists()
-    monkeypatch.setattr(defrag, "disk_space", lambda _: (MIB, 100 * MIB))
-    with pytest.raises(DiskFull, match="needs 128 MiB"):
-        await store.defragment()
+    for total, needed in ((8_192, 128), (256, 32)):
+        monkeypatch.setattr(defrag, "disk_space", lambda _, total=total: (MIB, total * MIB))
+        with pytest.raises(DiskFull, match=f"needs {needed} MiB"):
+            await store.defragment()
     monkeypatch.undo()
     assert await store.defragment() > 0
     assert scan_all(store) == KEPT
