@@ -300,9 +300,11 @@ class PlacementAdmin:
         absent = {*self.placement_service.down_now(), *filter(self._is_cut_off, driver.view.nodes)}
         shard = relies_on(driver.view, member.node, removed, absent)
         if shard is not None:
+            down = [driver.view.nodes[one].name for one in shard.voters if one in absent and one in driver.view.nodes]
             raise Invalid(
-                f"shard {shard.id} would lose its majority permanently if {host or member.name} were removed; drain it "
-                f"first: kvctl node drain {f'--host {host}' if host else member.name} --wait"
+                f"shard {shard.id} would lose its majority permanently if {host or member.name} were removed; "
+                + (f"start {', '.join(down)} again, or " if down else "")
+                + f"drain it first: kvctl node drain {f'--host {host}' if host else member.name} --wait"
             )
 
     def _is_cut_off(self, node: str) -> bool:
