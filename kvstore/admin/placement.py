@@ -363,7 +363,7 @@ class PlacementAdmin:
         old = self.placement_service.desired()
         await self._node.write_meta(Batch(0, writes))
         settings = await self._settings_here()
-        if not any(name.startswith(("replication_factor", "disk_used_max")) for name in changes):
+        if not any(name.startswith("replication_factor") for name in changes):
             return settings
         warnings = self._forecast(
             lambda view, now: forecast.effects(view, forecast.Scenario(now.nodes, old.thresholds, old.factors), now)

@@ -26,7 +26,7 @@ from kvstore.base.ids import META_SHARD
 from kvstore.base.verdict import shards_text
 from kvstore.meta.desired_state import DesiredState
 from kvstore.meta.settings import Thresholds
-from kvstore.placement.model.filters import blocked_by, disk_full
+from kvstore.placement.model.filters import blocked_by
 from kvstore.placement.model.observed import Health, NodeView, ShardView
 from kvstore.placement.model.safety import has_quorum, relies_on
 from kvstore.placement.model.view import View
@@ -115,10 +115,7 @@ def effects(view: View, before: Scenario, after: Scenario, nodes: Collection[str
     for kind in kinds:
         if (effect := _weakening(old, new, kind[0].id)) is not None:
             concerned.setdefault(effect, []).extend(shard.id for shard in kind)
-    said = [f"{shards_text(sorted(shards))} will {effect}" for effect, shards in concerned.items()]
-    if before.thresholds.disk_used_max > after.thresholds.disk_used_max and _has_room(old) and not _has_room(new):
-        said.append("every disk is fuller than disk_used_max, so no lost replica will be rebuilt")
-    return said
+    return [f"{shards_text(sorted(shards))} will {effect}" for effect, shards in concerned.items()]
 
 
 def _kinds(shards: Iterable[ShardView], before: Scenario, after: Scenario, nodes: Collection[str]) -> Kinds:
@@ -215,7 +212,3 @@ def _dependencies(voters: Sequence[NodeView]) -> Iterator[bool]:
 def _holds_half(places: Iterable[str]) -> bool:
     counts = Counter(places)
     return 2 * max(counts.values(), default=0) >= counts.total()
-
-
-def _has_room(view: View) -> bool:
-    return any(disk_full(view, shard, node) is None for shard in view.shards.values() for node in view.serving())

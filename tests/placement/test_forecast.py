@@ -91,7 +91,6 @@ def test_draining_one_of_two_nodes_leaves_one_replica():
     [
         ({"replication_factor": 2}, ["shard 2 will have 2 replicas instead of 3, and stop if one node fails"]),
         ({"replication_factor": 4}, ["shard 2 will depend on one zone, and stop if that zone fails"]),
-        ({"disk_used_max": 0.01}, ["every disk is fuller than disk_used_max, so no lost replica will be rebuilt"]),
         ({"disk_used_max": 0.5}, []),
         ({"rebalance": False}, []),
     ],

@@ -9,6 +9,7 @@ from kvstore.placement.model.filters import veto
 from kvstore.placement.model.moves import successor
 from kvstore.placement.model.safety import Standby, needs_any
 from kvstore.placement.schedulers.drain import make_room
+from kvstore.placement.schedulers.repair import repair
 from tests.placement.views import plans, settle, steps_text, view_of, with_shards
 
 SHARED_DISK = {"floor_bytes": GIB, "counted_bytes": 100 * GIB}
@@ -36,6 +37,21 @@ def test_when_replicas_leave(fields, leaves):
     view = with_shards(view_of("abcd"), "abc")
     disk(view, "c", **fields)
     assert [steps_text(plan) for plan in plans(view, make_room)] == ["+d ~d-c"] * leaves
+
+
+@pytest.mark.parametrize(
+    ("free_gib", "steps"),
+    [
+        ({"d": 7, "e": 11}, ["+e ~e-c"]),
+        ({"d": 7, "e": 3}, ["+d ~d-c"]),
+        ({"d": 1.2, "e": 1.1}, []),  # they would soon refuse writes
+    ],
+)
+def test_a_lost_replica_is_rebuilt_above_disk_used_max_if_there_is_no_other_place(free_gib, steps):
+    view = with_shards(view_of("abcde", lost="c"), "abc")
+    for node, free in free_gib.items():
+        disk(view, node, used_bytes=int((100 - free) * GIB), **SHARED_DISK)
+    assert [steps_text(plan) for plan in plans(view, repair)] == steps
 
 
 @pytest.mark.parametrize("capacity", [2 * GIB, 10 * GIB, 100 * GIB])

@@ -24,6 +24,7 @@ from kvstore.placement.model.shares import Crowding
 from kvstore.placement.model.view import View
 
 Filter = Callable[[View, ShardView, NodeView], str | None]
+ABOVE_MARK = "its disk is nearly full, by disk_used_max"
 BUSY = "it is receiving other replicas"
 NOT_REPORTING = "the placement driver has no recent report from it; unless it has just started, check its log"
 SHARED_HOST = "its host would hold the shard's majority"
@@ -54,12 +55,11 @@ def silent(view: View, shard: ShardView, node: NodeView) -> str | None:
 
 def disk_full(view: View, shard: ShardView, node: NodeView) -> str | None:
     """Includes the incoming shard's size, since the snapshot must fit."""
-    if node.disk_full:
-        return "its disk is nearly full"
-    if node.capacity_bytes <= 0:
-        return None
-    fits = node.used_bytes - node.reusable_bytes + shard.data_bytes <= _used_bytes_max(view, node)
-    return None if fits else "its disk is nearly full"
+    return "its disk is nearly full" if node.disk_full or not _fits(shard, node, _used_bytes_safe(node)) else None
+
+
+def _fits(shard: ShardView, node: NodeView, used_bytes_max: float) -> bool:
+    return node.capacity_bytes <= 0 or node.used_bytes - node.reusable_bytes + shard.data_bytes <= used_bytes_max
 
 
 def is_filling_up(view: View, node: NodeView) -> bool:
@@ -69,9 +69,13 @@ def is_filling_up(view: View, node: NodeView) -> bool:
 
 
 def _used_bytes_max(view: View, node: NodeView) -> float:
-    """Stays below the point at which the node refuses writes, so that a replica that has left does not come back."""
     kept = (1 - view.thresholds.disk_used_max) * (node.counted_bytes or node.capacity_bytes)
-    return node.capacity_bytes - max(kept, 1.25 * _floor_bytes(node))
+    return min(node.capacity_bytes - kept, _used_bytes_safe(node))
+
+
+def _used_bytes_safe(node: NodeView) -> float:
+    """Stays below the point at which the node refuses writes, so that a replica that has left does not come back."""
+    return node.capacity_bytes - 1.25 * _floor_bytes(node)
 
 
 def _floor_bytes(node: NodeView) -> int:
@@ -100,6 +104,8 @@ def veto(view: View, shard: ShardView, node: NodeView, *, away: str | None = Non
             return reason
     if node.host and away is not None and view.concentrates(shard, away=away, to=node.id):
         return SHARED_HOST
+    if not _fits(shard, node, _used_bytes_max(view, node)):
+        return ABOVE_MARK
     return busy(view, shard, node)
 
 
@@ -198,6 +204,22 @@ def best_target(view: View, shard: ShardView, *, away: str | None) -> NodeView |
         if better and veto(view, shard, node, away=away) == BUSY:
             return None
     return best
+
+
+def repair_target(view: View, shard: ShardView, *, away: str | None) -> NodeView | None:
+    """Like `best_target`, but a missing replica matters more than `disk_used_max` if no node is below that."""
+    if (best := best_target(view, shard, away=away)) is not None:
+        return best
+    vetoes = {node.id: veto(view, shard, node, away=away) for node in view.nodes.values()}
+    if BUSY in vetoes.values():
+        return None
+    fuller = [node for node in view.nodes.values() if vetoes[node.id] == ABOVE_MARK and not busy(view, shard, node)]
+    others = _others(view, shard, away)
+
+    def rank(node: NodeView) -> tuple[Crowding, int, str]:
+        return _added_crowding(node, others), node.used_bytes - node.reusable_bytes - node.capacity_bytes, node.id
+
+    return min(fuller, key=rank, default=None)
 
 
 def blocked_by(view: View, shard: ShardView, *, away: str | None = None) -> str:

@@ -11,7 +11,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 
-from kvstore.placement.model.filters import best_target, can_send
+from kvstore.placement.model.filters import can_send, repair_target
 from kvstore.placement.model.moves import add, promote, remove, replace, swap
 from kvstore.placement.model.observed import ShardView
 from kvstore.placement.model.operators import Kind, Plan
@@ -58,7 +58,7 @@ def _repair_one(view: View, shard: ShardView) -> Plan | None:
         return None
     if lost:
         for away in lost if can_send(view, shard) else ():
-            if (target := best_target(view, shard, away=away)) is not None:
+            if (target := repair_target(view, shard, away=away)) is not None:
                 return replace(view, shard, away=away, to=target.id, kind=Kind.REPAIR, reason=_loss_reason(view, away))
         others = [one for one in view.nodes if one not in shard.nodes and not view.is_removed(one)]
         if view.is_removed(lost[0]) and not others:
@@ -68,7 +68,7 @@ def _repair_one(view: View, shard: ShardView) -> Plan | None:
             why = f"{_loss_reason(view, lost[0])}; rebuilding it in place because no other node is left"
             return remove(view, shard, node=lost[0], kind=Kind.REPAIR, reason=why)
         return _drop_lost_voter(view, shard, lost)
-    target = best_target(view, shard, away=None) if can_send(view, shard) else None
+    target = repair_target(view, shard, away=None) if can_send(view, shard) else None
     if target is None:
         return None
     return add(view, shard, to=target.id, kind=Kind.REPAIR, reason=f"{len(shard.voters)} of {wanted} replicas")
