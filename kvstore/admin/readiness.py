@@ -43,9 +43,6 @@ class Readiness:
             raise Unavailable("this node does not know any shard yet")
         await self._check_all_routed()
         routes = self._router.routes()[2]
-        for route in routes:
-            if route.leader is None:
-                raise Unavailable(f"shard {route.id} has no leader known to this node")
         timeout_ms = int(READY_TIMEOUT_MS * self._environment.config.timeout_scale)
         reads = [self._read(route, timeout_ms) for route in self._samples(routes)]
         for outcome in await asyncio.gather(*reads, self._check_caught_up(), return_exceptions=True):
@@ -69,13 +66,19 @@ class Readiness:
         raise Unavailable("this node cannot read from any shard")
 
     async def _check_all_routed(self) -> None:
-        """Waits briefly, since a new keyspace's name arrives before its route."""
+        """Waits briefly, since a new keyspace's name arrives before its route, and a transfer leaves a short gap."""
         loop = asyncio.get_running_loop()
         until = loop.time() + READY_TIMEOUT_MS / 1_000
-        while unrouted := self._router.unrouted_keyspaces():
+        while gap := self._routing_gap():
             if loop.time() >= until:
-                raise Unavailable(f"some keys of keyspace {unrouted[0]} have no shard known to this node")
+                raise Unavailable(gap)
             await asyncio.sleep(ROUTES_POLL_SECONDS)
+
+    def _routing_gap(self) -> str:
+        if unrouted := self._router.unrouted_keyspaces():
+            return f"some keys of keyspace {unrouted[0]} have no shard known to this node"
+        leaderless = [route.id for route in self._router.routes()[2] if route.leader is None]
+        return f"shard {leaderless[0]} has no leader known to this node" if leaderless else ""
 
     async def _check_caught_up(self) -> None:
         """A rolling restart stops the next node once this one is ready. Later lag leaves it in service, since it
