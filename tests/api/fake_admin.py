@@ -200,7 +200,7 @@ class FakeTenants:
     def describe(self, number: int) -> dict[str, Any]:
         rates = {"operations_per_second": 12.0, "refused_per_second": 0.0, "cost_per_second": 0, "shed_per_second": 0}
         counts = dict.fromkeys(("leases", "watches", "sessions", "pins"), 0)
-        return {**self._limits, "used_bytes": 2_048, "alarms": [], **rates, **counts}
+        return {**self._limits, "used_bytes": 2_048, "overdrafts_used_up": [], "alarms": [], **rates, **counts}
 
     async def update(self, name: str, changes: dict[str, int]) -> dict[str, Any]:
         self._limits.update({key: value for key, value in changes.items() if key != "disarm"})  # not a setting

@@ -149,7 +149,7 @@ CROSS_RULES = re.compile(
     "|the id in start differs"
     "|specify either input or args|the payload cannot be stored|the .* bytes after escaping|.* cannot be a run id"
     "|(a|the|the value of) tag|there are [0-9]+ tags"
-    "|(malformed body: )?an etcd keyspace cannot"
+    "|(malformed body: )?(an etcd keyspace cannot|only an etcd keyspace has)"
     "|a transaction needs|malformed transaction: Invalid base64|pin requires revision|since requires the pin"
     "|the range is empty|since must not be later|at cannot be combined|.* is in the future|.* the years 1970 to 9999"
     "|(compare|then|else).*: (give .* not both|.* cannot be combined|specify either a range)"
