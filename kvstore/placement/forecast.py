@@ -87,6 +87,9 @@ def drain_obstacle(view: View, scenario: Scenario, nodes: Collection[str]) -> st
     shard = stuck[0]
     away = next(node for node in shard.voters if node in nodes)
     ways = ["add a node on another host (kvstore serve --join)"]
+    unmarked = replace(scenario, thresholds=structs.replace(scenario.thresholds, disk_used_max=1.0))
+    if not _staying(_settled(view, unmarked, kinds), nodes):
+        ways.append("raise disk_used_max (kvctl settings set)")
     for factor in range(max(len(one.voters) for one in stuck) - 1, 0, -1):
         if not _staying(_settled(view, scenario.with_factors_up_to(factor), kinds), nodes):
             ways.append(f"lower every replication factor above {factor} (kvctl settings set)")

@@ -217,7 +217,7 @@ class _Slots:
     async def _settle(self, message: Message, error: BaseException | None) -> str:
         by_handler, source = message.handling.settling, self._source
         if no_room.found_no_room(self._kv, error):
-            self._warn(message, f"does not count, and is repeated until the store has room: {error}")
+            self._warn(message, f"does not count, and waits for room ({error}); `fence=message` passes a quota")
             message.handling.found_no_room, error = True, None
         try:
             if error is not None:

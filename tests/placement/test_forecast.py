@@ -44,6 +44,13 @@ def test_a_stuck_drain_names_only_the_ways_out_that_work(view, nodes, said, unsa
     assert [one for one in said + unsaid if one in text] == said, text
 
 
+@pytest.mark.parametrize(("percent", "helps"), [(92, True), (99, False)])
+def test_a_higher_disk_used_max_is_a_way_out_while_the_floor_allows_it(percent, helps):
+    view = cluster("abcd", "abc", "abc")
+    view.put_node(replace(view.nodes["d"], used_bytes=view.nodes["d"].capacity_bytes * percent // 100))
+    assert ("raise disk_used_max" in drain_obstacle(view, scenario(view, "c"), "c")) is helps
+
+
 def test_what_passes_by_itself_is_no_obstacle():
     view = with_shards(cluster("abcd", "abc"), "abc", silent=("a",), behind=("b",))
     view.put_node(replace(view.nodes["d"], silent=True))
