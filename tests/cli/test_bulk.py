@@ -231,8 +231,8 @@ def test_chunks_are_bounded_by_lines_and_by_bytes() -> None:
 
 
 def test_a_line_without_an_end_does_not_fill_the_memory() -> None:
-    endless = io.BytesIO(b'{"key": "a", "value": "' + b"x" * 11_000_000)
-    with pytest.raises(CommandFailed, match="longer than 10485760 bytes"):
+    endless = io.BytesIO(b'{"key": "a", "value": "' + b"x" * 21_000_000)
+    with pytest.raises(CommandFailed, match="longer than 19922944 bytes"):
         list(Reader(endless, "f", 1, False).chunks())
 
 
