@@ -92,13 +92,13 @@ async def test_a_decision_based_on_other_replicas_is_made_again(
     placement = cluster.nodes["n1"].admin.placement
     decide, decisions = placement.take_off, []
 
-    async def decide_too_early(shard: int, node: str) -> tuple[bool, int | None]:
-        decisions.append(await decide(shard, node) if decisions else (False, 0))
+    async def decide_too_early(shard: int, node: str) -> tuple[bool, int | None, list[str]]:
+        decisions.append(await decide(shard, node) if decisions else (False, 0, []))
         return decisions[-1]
 
     monkeypatch.setattr(placement, "take_off", decide_too_early)
     await cluster.nodes["n1"].admin.remove_replica(2, "n2")
-    assert decisions == [(False, 0), (True, decisions[-1][1])]
+    assert decisions == [(False, 0, []), (True, decisions[-1][1], [])]
     assert _replicas(cluster, 2) == {"n1", "n3", "n4"}
 
 
