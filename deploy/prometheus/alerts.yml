@@ -128,7 +128,7 @@ groups:
           runbook: docs/alerts.md#kvstorefsyncslow
 
       - alert: KvstoreDiskNearlyFull
-        expr: >
+        expr: >-
           kvstore_disk_bytes{kind="free"} < ignoring (kind)
           (kvstore_disk_bytes{kind="low"} or ignoring (kind) kvstore_disk_bytes{kind="size"} * 0.15)
         for: 5m

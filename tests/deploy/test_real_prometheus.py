@@ -171,6 +171,7 @@ async def test_nothing_fires_while_all_is_well(cluster: LocalCluster, prometheus
     for rule in rules:
         compared = re.sub(r" (>|<|==) [\d.]+\s*$", "", " ".join(rule.split()))
         compared = compared.partition(" and on (job) (")[0]  # that condition holds only while work is shed
+        compared = compared.replace(" < ignoring", " > ignoring")  # the free space is above its mark
         await prometheus.wait_samples(compared.replace(" > (", " < ("))  # an age is below its limit
 
 
