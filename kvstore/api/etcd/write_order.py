@@ -27,7 +27,7 @@ _UNKNOWN = sys.maxsize
 
 _Finish = Callable[[Any, Any], Any]  # see batcher.Finish
 OnWrite = Callable[[Mutation, _Finish | None, asyncio.Future[Any]], _Finish]
-"""Is told of each write of a call, with its future. Returns the conversion of the result to use instead."""
+"""Called for each write of a call, with its future. Returns the conversion of the result to use instead."""
 
 
 @dataclass(slots=True)

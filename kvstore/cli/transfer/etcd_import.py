@@ -27,7 +27,7 @@ from kvstore.cli.backups.restore_upload import Uploader
 from kvstore.cli.failure import CommandFailed
 from kvstore.cli.progress import ProgressLine
 from kvstore.cli.records import readable
-from kvstore.cli.render import counted, note, print_json
+from kvstore.cli.render import counted, note, print_json, warn
 from kvstore.cli.shard_routes import field_bytes
 from kvstore.cli.target import Target
 from kvstore.cli.transfer.etcd_file import FileSource
@@ -87,8 +87,8 @@ class Migration:
                 CommandFailed("INTERRUPTED", "stopped by Ctrl-C", exit_code=failure.INTERRUPTED)
             ) from None
         if self._largest_bytes > ((row and row.get("max_request_bytes")) or ETCD_REQUEST_BYTES_DEFAULT):
-            note(
-                f"warning: a value has {self._largest_bytes:,} bytes; before clients write such values, run "
+            warn(
+                f"a value has {self._largest_bytes:,} bytes; before clients write such values, run "
                 f"kvctl keyspaces set {self._target.keyspace} --max-request-bytes SIZE"
             )
         return done
