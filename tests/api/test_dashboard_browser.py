@@ -12,6 +12,7 @@ import asyncio
 import os
 import shutil
 from collections.abc import AsyncIterator, Callable, Mapping
+from functools import partial
 from pathlib import Path
 from typing import Any
 from urllib.parse import urlencode
@@ -27,9 +28,10 @@ from kvstore.api.dashboard.warn_levels import WARN
 from kvstore.api.http.server import ApiRunner
 from kvstore.base.damage import LOG_FILE, NO_SHARD, STATE_FILE, Repair
 from kvstore.base.errors import Compacted
-from kvstore.base.limits import Limits
+from kvstore.base.limits import GIB, Limits
 from kvstore.base.metrics import Metrics
 from kvstore.operations import Put
+from kvstore.storage.disk_watch import DiskWatch
 from kvstore.testing import LocalCluster
 from kvstore.workflows import Worker, Workflows, continue_as_new, publish, step, wait_signal, workflow
 from tests.api.sample_cluster import SampleAdmin, SampleCluster, SampleRouter, busy
@@ -303,6 +305,25 @@ async def test_a_killed_node_of_a_real_cluster_is_shown(look: Looker) -> None:
         await says(page, "#verdict", f"not answering: {leader}")
         await says(page, "#nodes tr.gone", leader)
         await kv.put(b"k", b"w")
+
+
+@pytest.mark.slow
+async def test_a_disk_is_judged_by_what_the_node_needs_and_etcd_limits_are_shown(look, monkeypatch):
+    free = {}
+
+    def space(path):
+        return free.get(path.name, 90 * GIB), 2_000 * GIB
+
+    monkeypatch.setattr("kvstore.node.node.disk_space", space)
+    monkeypatch.setattr("kvstore.node.node.DiskWatch", partial(DiskWatch, space=space))
+    async with LocalCluster(nodes=3) as cluster:
+        await cluster.nodes["n1"].admin.keyspaces.create("k8s", None, {"kind": "etcd", "max_txn_ops": 1_024})
+        free.update(n2=10 * GIB, n3=GIB // 2)
+        page = await look.open(f"http://{cluster.address('n1')}")
+        for name, level in (("n1", "meter"), ("n2", "meter hot"), ("n3", "meter full")):
+            await page.locator("#nodes tr", has_text=name).locator(f'[data-label="Disk"] [class="{level}"]').wait_for()
+        await page.locator('[title^="Up to 1,024 operations per transaction, and 1.5 MiB"]').wait_for()
+        await says(page, "body", "n2: 10.0 GiB of disk space left")  # a percentage would be rounded to 100
 
 
 async def test_rates_and_leaders_end_with_the_majority(look: Looker) -> None:

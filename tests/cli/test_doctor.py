@@ -201,7 +201,7 @@ def test_top_names_all_that_wants_a_look_though_every_shard_serves(rows: int) ->
     assert shown(observed, columns=80, rows=rows)[:6] == [
         "● 3 nodes, 13 shards, healthy; kvctl doctor checks the rest",
         "  ✗ the clock of n2 is 6.0 s ahead",
-        "  ! the disk of n3 is 95% full",
+        "  ! the disk of n3 has 10.0 GiB left",
         "  ! the event loop of n1 stalls for 900 ms",
         "  ! there is no placement driver",
         "  ! versions are mixed: 0.1.0 on n1, n3; 9 on n2",

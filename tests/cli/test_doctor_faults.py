@@ -91,7 +91,7 @@ def test_disk_clock_broken_replica_and_a_mix_of_versions(own: ThreadedCluster, m
 
     on_loop(own, begin)
     findings = findings_once(ctl, lambda findings: {"disk", "clock", "replica_failed", "versions"} <= set(findings))
-    assert findings["disk"] == "the disk of n2 is 99% full"
+    assert findings["disk"] == "the disk of n2 has 10.2 GiB left"
     assert findings["clock"].startswith("the clock of n1 is ")
     assert findings["replica_failed"] == "the replica of shard 2 on n3 has stopped: stopped by a test"
     assert "0.2.9 on n3" in findings["versions"]

@@ -11,6 +11,7 @@ from kvstore.api.dashboard.warn_levels import WARN, is_short_of_space
 from kvstore.base import documents
 from kvstore.base.documents.feed import Notice
 from kvstore.base.health import Ailment
+from kvstore.base.limits import GIB
 from kvstore.base.verdict import reasons_of
 
 
@@ -36,7 +37,7 @@ def notices(beat: documents.Beat) -> Iterator[Notice]:
 
 def _of_node(row: documents.NodeRow, median_ms: int) -> Iterator[str]:
     if is_short_of_space(row) and not row["disk_full"]:
-        yield f"disk {row['used_bytes'] / row['capacity_bytes']:.0%} full"
+        yield f"{(row['capacity_bytes'] - row['used_bytes']) / GIB:,.1f} GiB of disk space left"
     if disk := row.get("disk"):
         if disk["findings"] and all(one["repaired_ms"] for one in disk["findings"]):
             yield "disk damage repaired"

@@ -24,13 +24,13 @@ from kvstore.recovery.findings import listing
 def disk_space(evidence: Evidence) -> Iterator[Finding]:
     for node in evidence.observed.nodes.values():
         row = node.row
-        used = row["used_bytes"] / row["capacity_bytes"] if row["capacity_bytes"] else 0.0
+        left = f"has {bytes_text(row['capacity_bytes'] - row['used_bytes'])} left"
         if not row["disk_full"] and not is_short_of_space(row):
             continue
         yield Finding(
             check="disk",
             level=BAD if row["disk_full"] else WARNING,
-            what=f"the disk of {node.title} is {'full: it refuses writes' if row['disk_full'] else f'{used:.0%} full'}",
+            what=f"the disk of {node.title} {'is full: it refuses writes' if row['disk_full'] else left}",
             why=_space_text(row),
             next=[
                 f"delete keys, then: kvctl defrag {node.name}",
