@@ -35,7 +35,7 @@ from kvstore.cli.backups.write_lock import writing
 from kvstore.cli.durations import parse_ttl
 from kvstore.cli.failure import CommandFailed
 from kvstore.cli.progress import ProgressLine
-from kvstore.cli.render import counted, note, print_json, visible
+from kvstore.cli.render import counted, print_json, warn
 from kvstore.cli.rest import Rest
 from kvstore.cli.target import NumberRange, Target, kvctl_command
 from kvstore.cli.threads import in_daemon_thread
@@ -187,7 +187,7 @@ async def cut(target: Target, storage: Storage, url: str, base: bool, rate: floa
             at, left_out = format_ms(follower.caught_up_ms), follower.left_out
     note_restoring([head.keyspace.name for head in heads if head.keyspace.restoring])
     if left_out:
-        note(f"warning: no cut of {visible(', '.join(left_out[:20]))}: the archive's follower was started with --only")
+        warn(f"no cut of {', '.join(left_out[:20])}: the archive's follower was started with --only")
     if target.json:
         cuts = {head.keyspace.name: {"time": format_ms(head.time_ms), "number": head.number} for head in heads}
         print_json({"url": url, "at": at, "cuts": cuts, "left_out": left_out})

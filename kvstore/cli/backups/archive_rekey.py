@@ -24,7 +24,7 @@ from kvstore.cli.backups.storage_options import Storage, storage_options
 from kvstore.cli.backups.write_lock import writing
 from kvstore.cli.failure import CommandFailed
 from kvstore.cli.progress import ProgressLine
-from kvstore.cli.render import counted, note, print_json, visible
+from kvstore.cli.render import counted, print_json, warn
 from kvstore.cli.target import Target, kvctl_command
 from kvstore.cli.threads import in_daemon_thread
 
@@ -97,7 +97,7 @@ async def _convert_all(backend: Backend, url: str, keys: Keys) -> tuple[int, int
         raise _outdated_follower()
     if foreign:
         left = counted(len(foreign), "file")
-        note(f"warning: left {left} unchanged, as no part of the archive; the first is {visible(foreign[0])}")
+        warn(f"left {left} unchanged, as no part of the archive; the first is {foreign[0]}")
     if problems:
         first = problems[0]
         code = first.code if isinstance(first, KeyMismatch) else "DAMAGED"

@@ -33,7 +33,7 @@ from kvstore.cli.backups.write_lock import writing
 from kvstore.cli.failure import CommandFailed
 from kvstore.cli.progress import ProgressLine
 from kvstore.cli.reach import reach_all
-from kvstore.cli.render import bytes_text, counted, note, print_json, visible
+from kvstore.cli.render import bytes_text, counted, note, print_json, visible, warn
 from kvstore.cli.rest import NotReached, Rest
 from kvstore.cli.target import NumberRange, Target, kvctl_command
 from kvstore.cli.threads import in_daemon_thread
@@ -126,9 +126,9 @@ async def take(
                     per_shard = await run.run()
                 reused = sum(piece.file in kept for pieces in run.pieces.values() for piece in pieces)
                 for name, reason in per_shard.items():
-                    note(f"warning: keyspace {name} is consistent only per shard: {reason}")
+                    warn(f"keyspace {name} is consistent only per shard: {reason}")
                 for name in run.deleted:
-                    note(f"warning: keyspace {name} was deleted during the backup, so its earlier keys are left out")
+                    warn(f"keyspace {name} was deleted during the backup, so its earlier keys are left out")
                 finished = await scope.manifest_of(run.pieces, list(per_shard))
                 await destination.seal(finished)
                 note_restoring(finished.restoring)
@@ -258,12 +258,12 @@ def note_policy(found: Manifest) -> None:
 
 def note_per_shard(found: Manifest) -> None:
     if found.per_shard:
-        note(f"warning: consistent only per shard, not one moment: {', '.join(found.per_shard)}")
+        warn(f"consistent only per shard, not one moment: {', '.join(found.per_shard)}")
 
 
 def note_restoring(keyspaces: list[str]) -> None:
     if keyspaces:
-        note(f"warning: copied during an unfinished restore, so keys may be missing: {', '.join(keyspaces[:20])}")
+        warn(f"copied during an unfinished restore, so keys may be missing: {', '.join(keyspaces[:20])}")
 
 
 def open_location(path: str, storage: Storage) -> Store:

@@ -19,7 +19,7 @@ import msgspec
 from kvstore.base.ids import recovered_id
 from kvstore.base.limits import MIB
 from kvstore.cli.failure import CommandFailed
-from kvstore.cli.render import note, print_json
+from kvstore.cli.render import note, print_json, warn
 from kvstore.cli.target import Target, kvctl_command
 from kvstore.cli.text_input import decode_text, read_bounded
 from kvstore.cli.threads import confirm
@@ -59,10 +59,6 @@ def recover() -> None:
     """
 
 
-def _warn(text: str) -> None:
-    note(f"warning: {text}")
-
-
 def _read(path: Path, kind: type[Read]) -> Read:
     try:
         found = msgspec.json.decode(decode_text(read_bounded(path, FILE_BYTES_MAX)), type=kind)
@@ -90,13 +86,13 @@ def _write(path: Path, document: RecoveryPlan | NodeSurvey) -> None:
 async def survey_command(target: Target, directory: Path, out: Path | None = None) -> None:
     """Read all of a stopped node's replicas, and describe them as JSON."""
     try:
-        async with inspected_node(directory, _warn) as node:
+        async with inspected_node(directory, warn) as node:
             found = survey(node)
     except NotUsable as error:
         raise CommandFailed("REFUSED", str(error)) from None
     for replica in found.replicas:
         if replica.corrupt:
-            _warn(f"this replica of shard {replica.group} is damaged and cannot be kept: {replica.why}")
+            warn(f"this replica of shard {replica.group} is damaged and cannot be kept: {replica.why}")
     if out is not None:
         _write(out, found)
         return
@@ -182,7 +178,7 @@ async def apply_command(target: Target, directory: Path, plan_file: Path, dry_ru
     plan = _read(plan_file, RecoveryPlan)
     try:
         if dry_run or not yes:
-            async with inspected_node(directory, _warn) as node:
+            async with inspected_node(directory, warn) as node:
                 _print_part(target, plan, node)
                 check_plan(node, plan)
             if dry_run:

@@ -115,9 +115,7 @@ async def _record_ancestors(rest: Rest, source: Source, path: str) -> None:
         )
     except CommandFailed as failed:
         if source.at or failed.code != "NOT_FOUND":  # a node before 0.5
-            note(
-                f"warning: the cluster has not recorded its origin, so `archive follow` needs --adopt: {failed.message}"
-            )
+            warn(f"the cluster has not recorded its origin, so `archive follow` needs --adopt: {failed.message}")
 
 
 def _refuse_etcd_snapshot(path: str) -> None:

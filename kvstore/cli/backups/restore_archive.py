@@ -50,7 +50,7 @@ from kvstore.cli.backups.restore_scope import Selection
 from kvstore.cli.backups.restore_source import Source, partly_restored
 from kvstore.cli.failure import CommandFailed
 from kvstore.cli.progress import ProgressLine
-from kvstore.cli.render import note
+from kvstore.cli.render import warn
 from kvstore.meta.desired_state import FACTOR_PREFIX
 
 
@@ -135,9 +135,7 @@ def _highest_revisions(location: Store, chosen: ArchiveView) -> dict[str, tuple[
             for name, seen in ArchiveView(store).highest_revisions().items():
                 found[name] = max(seen, found.get(name, seen))
         except (BackupDamaged, KeyMismatch, NoArchive) as error:
-            note(
-                f"warning: new revisions may not be above those of history {history}, which is damaged: {str(error)!r}"
-            )
+            warn(f"new revisions may not be above those of history {history}, which is damaged: {str(error)!r}")
     return found
 
 

@@ -7,7 +7,7 @@ from contextlib import aclosing
 
 from kvstore.backup.restore import Difference, KeyspaceRestore
 from kvstore.cli.failure import CommandFailed
-from kvstore.cli.render import counted, note, visible
+from kvstore.cli.render import counted, visible, warn
 
 KEY_CHARS_MAX = 80
 NAMED_MAX = 5  # keyspaces in one message
@@ -41,8 +41,8 @@ class ReadBack:
             self._problems.append(f"keyspace {part.name} {said}")
         if counts["written"]:
             self.written[part.name] = counts["written"]
-            note(
-                f"warning: keyspace {part.name} differs from the backup in {keys('written')} that clients wrote "
+            warn(
+                f"keyspace {part.name} differs from the backup in {keys('written')} that clients wrote "
                 f"during the restore {example('written')}"
             )
 

@@ -22,7 +22,7 @@ from kvstore.base.times import format_ms
 from kvstore.cli import failure
 from kvstore.cli.backups.restore_scope import Selection
 from kvstore.cli.failure import CommandFailed
-from kvstore.cli.render import note, visible
+from kvstore.cli.render import note, warn
 
 
 @dataclass(frozen=True, slots=True)
@@ -94,7 +94,7 @@ def choose_cuts(archive: ArchiveView, time_ms: int | None, only: tuple[str, ...]
         hint = "; ".join([*hints, "kvctl archive list shows the restorable ranges"])
         raise CommandFailed("NOT_RESTORABLE", str(error), hint=hint, fields={"nearest": nearest}) from None
     for problem in damage:
-        note(f"warning: another keyspace is damaged: {problem!r}")
+        warn(f"another keyspace is damaged: {problem!r}")
     return chosen
 
 
@@ -116,7 +116,7 @@ def selects(archive: ArchiveView, time_ms: int, chosen: list[Chosen]) -> bool:
 def warn_of_newer_data(archive: ArchiveView, cuts: list[Cut], time_ms: int | None) -> None:
     """A keyspace's cuts end or pause if they kept failing, if the follower stopped, or if --only left it out."""
     if successor := archive.cluster_at().successor:
-        note(f"warning: the times of this history may come from a wrong clock; newer cuts are in history {successor}")
+        warn(f"the times of this history may come from a wrong clock; newer cuts are in history {successor}")
     cluster = archive.cluster_at(time_ms)
     wanted_ms = time_ms or max(cluster.time_ms, *(span.to_ms for span in archive.spans()))
     for cut in cuts:
@@ -124,8 +124,8 @@ def warn_of_newer_data(archive: ArchiveView, cuts: list[Cut], time_ms: int | Non
         is_followed = not cluster.only or keyspace.name in cluster.only
         lag_ms = cluster.usual_lag_ms if is_followed and time_ms is None else LAG_MARGIN_MS  # behind other keyspaces
         if end_ms + lag_ms < wanted_ms:
-            note(
-                f"warning: keyspace {keyspace.name!r} was archived only until {format_ms(end_ms)}, "
+            warn(
+                f"keyspace {keyspace.name!r} was archived only until {format_ms(end_ms)}, "
                 f"so it lacks any writes from then until {format_ms(wanted_ms)}"
             )
 
@@ -133,15 +133,15 @@ def warn_of_newer_data(archive: ArchiveView, cuts: list[Cut], time_ms: int | Non
 def warn_of_unknown_keyspaces(archive: ArchiveView, time_ms: int) -> None:
     """For a restore of all keyspaces, if the archive cannot tell which existed at the time."""
     if names := archive.maybe_pruned(time_ms):
-        note(f"warning: left out, because any cuts of that time are pruned: {visible(', '.join(names[:20]))}")
+        warn(f"left out, because any cuts of that time are pruned: {', '.join(names[:20])}")
     cluster = archive.cluster_at(time_ms)
     later = archive.unseen_change(cluster)
     if later and later.unseen_from_ms is not None and later.unseen_from_ms + LAG_MARGIN_MS < time_ms:
         created = sorted(name for series, name in later.keyspaces.items() if series not in cluster.keyspaces)
-        note(
-            "warning: keyspaces, credentials, limits or settings changed while nothing was archived, from "
+        warn(
+            "keyspaces, credentials, limits or settings changed while nothing was archived, from "
             f"{format_ms(later.unseen_from_ms)} to {format_ms(later.time_ms)}; the restore has those of before"
-            + (f", and lacks the new keyspaces {visible(', '.join(created[:20]))}" if created else "")
+            + (f", and lacks the new keyspaces {', '.join(created[:20])}" if created else "")
         )
 
 
@@ -151,8 +151,8 @@ def warn_of_unseen_deletions(archive: ArchiveView, cuts: list[Cut], time_ms: int
     if later and later.unseen_from_ms is not None and later.unseen_from_ms + LAG_MARGIN_MS < time_ms:
         for keyspace in (cut.keyspace for cut in cuts):
             if keyspace.series not in later.keyspaces and (not later.only or keyspace.name in later.only):
-                note(
-                    f"warning: keyspace {keyspace.name!r} was deleted or replaced while nothing was archived, from "
+                warn(
+                    f"keyspace {keyspace.name!r} was deleted or replaced while nothing was archived, from "
                     f"{format_ms(later.unseen_from_ms)} to {format_ms(later.time_ms)}; the restore has that of before"
                 )
 
@@ -180,7 +180,7 @@ def check_newest(archive: ArchiveView, chosen: list[Chosen], newest_ms: int) -> 
             return
         if own <= revision:
             raise CommandFailed("REFUSED", message, hint=f"{hint}, and --at {format_ms(newest_ms)} its replacement")
-        note(f"warning: {message}; {hint}")
+        warn(f"{message}; {hint}")
 
 
 def shortfall(archive: ArchiveView, time_ms: int | None, selection: Selection) -> CommandFailed | None:

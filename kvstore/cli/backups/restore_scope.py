@@ -13,7 +13,7 @@ from kvstore.base import documents
 from kvstore.base.policy_document import PolicyDocument, check_name
 from kvstore.cli import failure
 from kvstore.cli.failure import CommandFailed
-from kvstore.cli.render import duration_text, note
+from kvstore.cli.render import duration_text, note, warn
 from kvstore.cli.rest import Rest
 
 SAME_OFFSET_MS = 2_000  # a cluster does not correct a smaller difference
@@ -107,7 +107,7 @@ async def restore_time_offset(rest: Rest, manifest: Manifest, *, is_empty: bool)
             return None
     command = f"kvctl time correct --offset={wanted_ms // 1_000}s"
     restored, own = ("late", "early") if late_ms > 0 else ("early", "late")
-    note(f"warning: the source's time had another offset, which was not restored: {why}")
+    warn(f"the source's time had another offset, which was not restored: {why}")
     note(f"restored workflow timers, queue delays and claims will end {duration_text(abs(late_ms) / 1_000)} {restored}")
     note(f"to make this cluster's own end that much {own} instead, run before you start workers: {command}")
     return command

@@ -29,7 +29,7 @@ from kvstore.cli.failure import CommandFailed
 from kvstore.cli.keys.data import check_range, range_options
 from kvstore.cli.progress import ProgressLine
 from kvstore.cli.records import field, readable, shortened
-from kvstore.cli.render import bytes_text, counted, duration_text, note, print_json
+from kvstore.cli.render import bytes_text, counted, duration_text, note, print_json, warn
 from kvstore.cli.target import Target, kvctl_command
 from kvstore.cli.threads import confirm, in_daemon_thread
 
@@ -90,7 +90,7 @@ async def rewind(
     if url is None and history is not None:
         raise click.UsageError("--history selects a history of an archive, so it needs --from")
     if url is None and storage.keys is not None:
-        note("warning: without --from, the encryption key is not used")
+        warn("without --from, the encryption key is not used")
     if not (yes or dry_run or sys.stdin.isatty()):
         raise click.UsageError("there is no terminal to confirm on: check with --dry-run, and then pass --yes")
     async with target.client() as client:
@@ -109,7 +109,7 @@ async def rewind(
             for line in _preview(target, past, plan, to) if asks or not target.json else ():
                 click.echo(line, err=target.json or (asks and not sys.stdout.isatty()))
             for warning in _warnings(keyspace, past, plan, client.real_time()):
-                note(f"warning: {warning}")
+                warn(warning)
             document = _preview_json(target, past, plan, dry_run=dry_run)
             if asks:
                 await confirm(f"Write {counted(plan.writes, 'change')}?")

@@ -25,7 +25,7 @@ from kvstore.cli.backups.restore_archive import parallel_for
 from kvstore.cli.backups.restore_cuts import warn_of_newer_data
 from kvstore.cli.backups.rewind_plan import BLOCK_BYTES, BLOCK_ROWS, State
 from kvstore.cli.failure import CommandFailed
-from kvstore.cli.render import note
+from kvstore.cli.render import warn
 from kvstore.cli.threads import in_daemon_thread
 
 if TYPE_CHECKING:
@@ -53,7 +53,7 @@ async def keeping_history(client: Client, start: bytes, end: bytes) -> AsyncIter
             await stack.enter_async_context(client.keep_history(start=start, end=end, timeout=PIN_SECONDS))
         except KVError as error:
             reason = "keeping it needs version 0.5 on every node" if isinstance(error, NodeTooOld) else error.message
-            note(f"warning: the history may expire during the preview: {reason}")
+            warn(f"the history may expire during the preview: {reason}")
         yield
 
 

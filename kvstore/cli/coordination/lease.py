@@ -12,7 +12,7 @@ from kvstore.base.errors import KVError, Retry
 from kvstore.cli.durations import parse_ttl
 from kvstore.cli.keys.data import parse_lease_id, reading
 from kvstore.cli.records import field, readable
-from kvstore.cli.render import duration_text, note, print_json, print_table
+from kvstore.cli.render import duration_text, print_json, print_table, warn
 from kvstore.cli.target import Target, kvctl_command
 
 if TYPE_CHECKING:
@@ -80,7 +80,7 @@ async def keep_alive(target: Target, lease_id: int) -> None:
                 if error.definite and error.info.retry is Retry.NEVER:
                     raise
                 if not failing and not target.json:
-                    note(f"warning: cannot renew the lease ({error.code.name}); still trying")
+                    warn(f"cannot renew the lease ({error.code.name}); still trying")
                 failing = True
 
 

@@ -16,7 +16,7 @@ from kvstore.cli.coordination.workflows_text import print_run, print_runs
 from kvstore.cli.durations import parse_delay
 from kvstore.cli.failure import CommandFailed
 from kvstore.cli.records import print_value
-from kvstore.cli.render import note, print_json
+from kvstore.cli.render import note, print_json, warn
 from kvstore.cli.target import Target, kvctl_command
 from kvstore.runs import control, json_numbers, queries, store, views
 from kvstore.runs.errors import RunConflict, RunNotFound, UnreadableRecord
@@ -272,7 +272,7 @@ async def _warn_without_worker(target: Target, client: Client, run_id: str, *, w
         served = sorted({name for worker in (await queries.workers(client)).values() for name in worker.workflows})
         if run.name not in served:
             others = f" (workers serve {', '.join(map(repr, served[:10]))})" if served else ""
-            note(f"warning: no worker serves {run.name!r}{others}; start one with kvstore worker MODULE")
+            warn(f"no worker serves {run.name!r}{others}; start one with kvstore worker MODULE")
 
 
 def _print(target: Target, fields: dict[str, Any], text: str) -> None:

@@ -8,7 +8,7 @@ from typing import Any
 import click
 
 from kvstore.cli.records import readable
-from kvstore.cli.render import duration_text, note, print_table, to_json, visible
+from kvstore.cli.render import duration_text, print_table, to_json, visible, warn
 from kvstore.runs import views
 from kvstore.runs.limits import TIME_MAX
 from kvstore.runs.records import Failure
@@ -79,7 +79,7 @@ def print_run(run: views.RunDetail) -> None:
     if run.error and run.error.traceback:
         click.echo("\n" + "\n".join(map(visible, run.error.traceback.rstrip().split("\n"))))
     if run.truncated:
-        note("warning: some entries are not shown, because the run is very large or damaged")
+        warn("some entries are not shown, because the run is very large or damaged")
 
 
 def _row(entry: views.TimelineEntry) -> tuple[Any, ...]:

@@ -22,7 +22,7 @@ from kvstore.cli import failure
 from kvstore.cli.durations import parse_time, parse_ttl
 from kvstore.cli.failure import CommandFailed
 from kvstore.cli.records import AS_BASE64, field, print_value, readable, record, shortened, typed
-from kvstore.cli.render import columns, counted, note, print_json, print_table
+from kvstore.cli.render import columns, counted, note, print_json, print_table, warn
 from kvstore.cli.target import Target, kvctl_command, stop, target_of
 from kvstore.cli.threads import confirm
 from kvstore.operations import Found, Item, Mismatch
@@ -382,7 +382,7 @@ async def delete_range(
     check_range(prefix=prefix, start=start, end=end)
     unbounded = not (prefix or start or end)
     if unbounded and not all_keys:
-        note(f"warning: an empty {'range bound' if prefix is None else 'prefix'} selects every key; use --all for that")
+        warn(f"an empty {'range bound' if prefix is None else 'prefix'} selects every key; use --all for that")
     if not yes:
         which = f"of the keyspace {target.keyspace}" if unbounded else _which(prefix, start, end)
         await confirm(f"Delete all keys {which}?")

@@ -8,7 +8,7 @@ import click
 
 from kvstore.base.errors import KVError
 from kvstore.cli import failure
-from kvstore.cli.render import counted, note, print_json, visible
+from kvstore.cli.render import counted, print_json, visible, warn
 from kvstore.client import Client
 from kvstore.workflows import RunProblem, Worker
 
@@ -37,7 +37,7 @@ async def check_deployment(kv: Client, worker: Worker[Client], *, as_json: bool)
         print_json({**counts, "problems": [asdict(one) for one in report.problems], "unserved": dict(report.unserved)})
     else:
         for name, count in sorted(report.unserved.items()):
-            note(f"warning: skipped {counted(count, 'run')} of workflow {name!r}, which this code does not define")
+            warn(f"skipped {counted(count, 'run')} of workflow {name!r}, which this code does not define")
     checked = counted(report.checked, "unfinished run")
     if not report.ok:
         raise failure.CommandFailed("CHECK_FAILED", f"{report.problem_count:,} of {checked} cannot continue")

@@ -31,7 +31,7 @@ from kvstore.cli.failure import CommandFailed
 from kvstore.cli.keys.data import TIME_HELP, at_option, check_range, range_options
 from kvstore.cli.progress import ProgressLine
 from kvstore.cli.records import EXPORT_FAILED, BadLine, encode_line, readable
-from kvstore.cli.render import counted, note, print_json, without_controls
+from kvstore.cli.render import counted, note, print_json, warn, without_controls
 from kvstore.cli.target import OPERATION_SECONDS, Target, kvctl_command
 from kvstore.cli.text_input import TextInput, UnreadableInput
 from kvstore.cli.threads import in_daemon_thread
@@ -460,7 +460,7 @@ async def _timed_items(
     while start is not None:
         page = await client.scan_page(start=start, end=end, ttls=True)
         if problem:  # only now: if scans fail too, their error is the one to report
-            note(f"warning: the export is consistent only per page: {problem}")
+            warn(f"the export is consistent only per page: {problem}")
             problem = ""
         for item, ttl_ms in zip(page.items, page.ttls_ms, strict=True):
             if item.key != last:

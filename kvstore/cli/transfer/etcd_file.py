@@ -30,7 +30,7 @@ from kvstore.base.limits import (
 from kvstore.cli.failure import CommandFailed, describe_os_error
 from kvstore.cli.progress import ProgressLine
 from kvstore.cli.records import readable
-from kvstore.cli.render import counted, note
+from kvstore.cli.render import counted, note, warn
 from kvstore.cli.text_input import TextInput, UnreadableInput
 from kvstore.cli.threads import in_daemon_thread
 from kvstore.cli.transfer.etcd_source import Header, Page, SourceKey
@@ -194,14 +194,14 @@ class FileSource:
     def warn(self) -> None:
         users, roles = self._contents.entries[USERS_BUCKET], self._contents.entries[ROLES_BUCKET]
         if not self._database.has_checksum:
-            note(f"warning: {self._name} has no checksum, and a member's file lacks writes that are only in its log")
+            warn(f"{self._name} has no checksum, and a member's file lacks writes that are only in its log")
         if self._database.torn:
-            note(f"warning: a meta page of {self._name} is damaged, so etcd's last writes may be missing")
+            warn(f"a meta page of {self._name} is damaged, so etcd's last writes may be missing")
         if self._orphans:
-            note(f"warning: the leases of {counted(self._orphans, 'key')} are missing; as in etcd, they never expire")
+            warn(f"the leases of {counted(self._orphans, 'key')} are missing; as in etcd, they never expire")
         if users or roles:
-            note(
-                f"warning: etcd's {counted(users, 'user')} and {counted(roles, 'role')} are not imported; "
+            warn(
+                f"etcd's {counted(users, 'user')} and {counted(roles, 'role')} are not imported; "
                 "create tokens in their place"
             )
 

@@ -27,7 +27,7 @@ from kvstore.cli.backups.restore_upload import Uploader
 from kvstore.cli.failure import CommandFailed
 from kvstore.cli.progress import ProgressLine
 from kvstore.cli.records import readable
-from kvstore.cli.render import counted, note, print_json, warn
+from kvstore.cli.render import counted, print_json, warn
 from kvstore.cli.shard_routes import field_bytes
 from kvstore.cli.target import Target
 from kvstore.cli.transfer.etcd_file import FileSource
@@ -127,7 +127,7 @@ class Migration:
             except CommandFailed as failed:
                 if failed.code != "INVALID":  # the answer of a cluster before 0.4
                     raise
-                note(f"warning: leases start their full TTL, not their remaining time: {failed.message}")
+                warn(f"leases start their full TTL, not their remaining time: {failed.message}")
                 return
 
     def _stopped(self, failed: CommandFailed) -> CommandFailed:
@@ -268,4 +268,4 @@ def _report(target: Target, done: dict[str, int], begun: float) -> None:
         f"at revision {done['revision']} into keyspace {target.keyspace} in {seconds:.1f} s"
     )
     if done["source_revision"] > done["revision"]:
-        note(f"warning: etcd is now at revision {done['source_revision']}; its later writes were not copied")
+        warn(f"etcd is now at revision {done['source_revision']}; its later writes were not copied")
