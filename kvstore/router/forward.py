@@ -53,6 +53,8 @@ FRAMES_MAX = {
 }
 """A frame is refused if this many frames of any priority are in flight."""
 _STOPPING = "this node is stopping"
+_LEFT = "the leader stopped before it read the request"
+_BROKE = "the connection to the leader broke; the outcome is unknown"
 
 
 class _Patience(NamedTuple):
@@ -95,11 +97,13 @@ class Link:
         self.reader = asyncio.get_running_loop().create_task(self._read())
 
     async def _read(self) -> None:
+        is_drained = False
         try:
             while True:
                 self._on_message(await self.channel.receive())
         except ChannelClosed as error:
             logger.debug("forwarding stream ended: %s", error)
+            is_drained = (error.code, error.reason) == stream.DRAINED
         except Invalid as error:
             logger.warning("forwarding stream broke: %s", error)
         finally:
@@ -107,7 +111,7 @@ class Link:
                 self._watch.cancel()
             for future in self.waiting.values():
                 if not future.done():
-                    future.set_exception(Timeout("the connection to the leader broke; the outcome is unknown"))
+                    future.set_exception(Unavailable(_LEFT) if is_drained else Timeout(_BROKE))
             self.waiting.clear()
             await self.socket.close()
 
@@ -218,7 +222,7 @@ class Forwarder:
         return self.leader_of(shard) not in (None, address)
 
     async def ask(self, address: str, frame: Mutate | Read) -> Results | Refused:
-        """Send the frame once. Raises Unavailable (not sent, definite) or Timeout (may have happened)."""
+        """Send the frame once. Raises Unavailable (not executed, definite) or Timeout (may have happened)."""
         now = asyncio.get_running_loop().time()
         until = now + frame.timeout_ms / 1_000 + ANSWER_SECONDS
         link = self._links.get(address)

@@ -311,7 +311,7 @@ class ShardRouter:
             address = self._next_hop(route, usable=usable)
             try:
                 return await self.forwarder.ask(address, frame)
-            except Unavailable:  # it was not sent
+            except Unavailable:  # it was not executed
                 if (detour := self._detour(route, frame)) is None:
                     self._map.forget_leader(route.id, address)
                     raise
@@ -326,7 +326,7 @@ class ShardRouter:
         if route.address is not None and route.address != own:
             addresses.insert(0, route.address)
         for address in sorted(addresses, key=reaches, reverse=True):
-            with suppress(Unavailable):  # it was not sent
+            with suppress(Unavailable):  # it was not executed
                 return await self.forwarder.ask(address, frame)
         raise Unavailable("no replica can be reached")
 

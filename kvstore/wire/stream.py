@@ -18,6 +18,9 @@ from kvstore.base.shards import Route
 from kvstore.base.time_corrections import Correction
 from kvstore.operations import Cas, Delete, Delta, Incr, Put, Result, SetTtl, TimedCas, TimedPut
 
+DRAINED = (1001, "the node is stopping")
+"""The close frame of a node that has answered every request that it executed. A proxy may send the same code."""
+
 LINEARIZABLE = -1
 """The `Read.max_staleness_ms` that requests a linearizable read."""
 

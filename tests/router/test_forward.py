@@ -6,8 +6,11 @@ import asyncio
 import socket
 from typing import Any, cast
 
+import aiohttp
 import msgspec
 import pytest
+from aiohttp import web
+from aiohttp.test_utils import RawTestServer
 
 from jepsen.sim.loop import simulated
 from kvstore.base.errors import Overloaded, Timeout, Unavailable
@@ -16,7 +19,7 @@ from kvstore.operations import Put, encode
 from kvstore.operations.leases import RenewLease
 from kvstore.operations.two_phase import Forget
 from kvstore.router.forward import ANSWER_SECONDS, CONNECT_SECONDS, Forwarder, Link
-from kvstore.wire.stream import Mutate
+from kvstore.wire.stream import DRAINED, Mutate
 from tests.client.fake_cluster import Cluster
 from tests.client.fake_transport import serve
 from tests.router.scripted import FRAME
@@ -41,6 +44,25 @@ async def test_a_connection_that_a_partition_has_cut_is_given_up_soon() -> None:
         (link,) = forwarder._links.values()
         connection = link.socket.get_extra_info("socket")
         assert 0 < connection.getsockopt(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT) <= 10_000
+        await forwarder.close()
+
+
+@pytest.mark.parametrize(
+    ("close", "error"),
+    [(DRAINED, Unavailable), ((DRAINED[0], "proxy restarts"), Timeout), ((1008, DRAINED[1]), Timeout)],
+)
+async def test_a_request_that_crosses_the_close_of_a_drained_node_was_not_executed(close, error):
+    async def closing(request):
+        await (peer := web.WebSocketResponse()).prepare(request)
+        await peer.receive()
+        await peer.close(code=close[0], message=close[1].encode())
+        return peer
+
+    async with RawTestServer(closing) as server, aiohttp.ClientSession() as http:
+        forwarder = Forwarder()
+        forwarder._links["leader"] = Link(await http.ws_connect(server.make_url("/")))
+        with pytest.raises(error):
+            await forwarder.ask("leader", FRAME)
         await forwarder.close()
 
 

@@ -45,6 +45,7 @@ from kvstore.operations import Failure, Found, Mismatch, Page, Result, array_len
 from kvstore.service.protocol import DataService
 from kvstore.state.reader import REPLY_TOO_LARGE
 from kvstore.wire.stream import (
+    DRAINED,
     HANDED_BACK,
     Cancel,
     Credit,
@@ -612,7 +613,7 @@ class StreamSession:
     def _close_if_idle(self) -> None:
         if self._unanswered == 0 and not self._backlog and not self.closed:
             if self._denial is None:
-                self._close(CloseCode.GOING_AWAY, "the node is stopping")
+                self._close(CloseCode(DRAINED[0]), DRAINED[1])
             else:
                 self._close(CloseCode.UNAUTHENTICATED, self._denial[1])
 
