@@ -39,6 +39,7 @@ LAYERS = (
     "kvstore.service",
     "kvstore.api",
     "kvstore.node",
+    "kvstore.supervisor",
     "kvstore.client",
     "kvstore.recipes",
     "kvstore.workflows",

@@ -63,7 +63,8 @@ def test_no_access_error_is_taken_for_absence() -> None:
         r"\.(exists|is_dir|is_file|is_symlink|is_mount)\((\)|follow)|\.r?glob\(|\bos\.(walk|access)\("
         r"|\bpath\.(l?exists|isdir|isfile|islink|ismount)\b|from os\.path import"
     )
-    judges = [ROOT / "kvstore" / name for name in ("storage", "host", "meta", "node", "recovery", "cli/server")]
+    packages = ("storage", "host", "meta", "node", "recovery", "supervisor", "cli/server")
+    judges = [ROOT / "kvstore" / name for name in packages]
     no_data = {"dev_processes.py", "worker_modules.py"}  # temporary folders, and a worker's code
     found = [
         f"{path.relative_to(ROOT)}: {call.group()}"

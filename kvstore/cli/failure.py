@@ -12,7 +12,7 @@ from __future__ import annotations
 from typing import Any
 
 from kvstore.base.errors import Code, KVError, error_type
-from kvstore.cli.render import visible
+from kvstore.base.text import visible
 
 FAILED = 1
 USAGE = 2

@@ -15,17 +15,14 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
+from kvstore.base.text import visible
+
 if TYPE_CHECKING:
     from rich.console import Console
 
 WIDE = 10_000  # columns of a table that goes to a pipe: it must not be folded
 _CONTROLS = re.compile(rb"\x7f|\xc2[\x80-\x9f]|\xe2\x80[\xa8-\xae]|\xe2\x81[\xa6-\xa9]")
 """DEL, C1 controls, line separators and bidirectional overrides in UTF-8. JSON allows them unescaped."""
-
-
-def visible(text: str) -> str:
-    """Escape the characters that a terminal would act on or hide."""
-    return "".join(character if character.isprintable() else ascii(character)[1:-1] for character in text)
 
 
 def print_json(value: Any) -> None:
@@ -129,33 +126,6 @@ _STYLES = {"alive": "green", "up": "green", "suspect": "yellow", "dead": "red", 
 
 def _style(text: str) -> str:
     return _STYLES.get(text, "")
-
-
-def counted(number: int, what: str) -> str:
-    return f"{number:,} {what}" + ("" if number == 1 else "s")
-
-
-def bytes_text(count: int | None) -> str:
-    """1536 -> 1.5 KiB."""
-    if count is None:
-        return "-"
-    amount = float(count)
-    for unit in ("B", "KiB", "MiB", "GiB"):
-        if amount < 1024:
-            return f"{amount:.0f} {unit}" if unit == "B" else f"{amount:.1f} {unit}"
-        amount /= 1024
-    return f"{amount:.1f} TiB"
-
-
-def duration_text(seconds: float | None) -> str:
-    """93784 -> 1d 2h."""
-    if seconds is None:
-        return "-"
-    whole = int(seconds)
-    parts = [(whole // 86_400, "d"), (whole // 3_600 % 24, "h"), (whole // 60 % 60, "m"), (whole % 60, "s")]
-    while len(parts) > 1 and parts[0][0] == 0:
-        parts.pop(0)
-    return " ".join(f"{number}{unit}" for number, unit in parts[:2])
 
 
 def round_trip_text(milliseconds: object) -> str:

@@ -15,9 +15,9 @@ from kvstore.base.errors import StartRefused
 from kvstore.base.limits import GIB, MIB
 from kvstore.cli.server import host_memory
 from kvstore.cli.server.host_memory import available_bytes, parse_size
-from kvstore.cli.server.host_plan import plan_host
 from kvstore.cli.server.settings import resolve
 from kvstore.client import Put
+from kvstore.supervisor.host_plan import plan_host
 from kvstore.system import allocator
 from kvstore.testing.process_cluster import ProcessCluster
 
@@ -48,7 +48,8 @@ def test_each_source_sets_the_budget(tmp_path):
 
 
 def test_processes_divide_the_budget_once(tmp_path):
-    host = plan_host(settings(data=str(tmp_path), memory="1GiB", processes=4))
+    whole = settings(data=str(tmp_path), memory="1GiB", processes=4)
+    host = plan_host(whole.config, whole.processes, whole.values)
     assert [settings(**host.values(place)).config.memory_bytes for place in range(4)] == [256 * MIB] * 4
 
 

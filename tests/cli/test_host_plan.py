@@ -11,10 +11,10 @@ from pathlib import Path
 import pytest
 
 from kvstore.base.errors import StartRefused
-from kvstore.cli.server import host_directory
-from kvstore.cli.server.host_plan import plan_host
 from kvstore.cli.server.settings import resolve
 from kvstore.storage.directory import DataDirectory
+from kvstore.supervisor import host_directory
+from kvstore.supervisor.host_plan import plan_host
 from tests.storage.blindness import blind_to
 
 FOUNDERS = "a=127.0.0.1:100,b=127.0.0.2:100,c=127.0.0.3:100"
@@ -23,7 +23,8 @@ FOUNDERS = "a=127.0.0.1:100,b=127.0.0.2:100,c=127.0.0.3:100"
 def plan(data, variables=None, config_file=None, **flags):
     flags = {"name": "a", "data": str(data), "listen": "127.0.0.1:100", "processes": "3"} | flags
     flags = {name.replace("_", "-"): value for name, value in flags.items()}
-    return plan_host(resolve(flags=flags, variables=variables or {}, config_file=config_file))
+    settings = resolve(flags=flags, variables=variables or {}, config_file=config_file)
+    return plan_host(settings.config, settings.processes, settings.values)
 
 
 def node(host, place):

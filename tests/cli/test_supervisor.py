@@ -18,9 +18,11 @@ import pytest
 from jepsen.sim.loop import simulated
 from kvstore.base.config import NodeConfig
 from kvstore.base.limits import GIB
-from kvstore.cli.server import host_directory
-from kvstore.cli.server.host_link import DUMP_SIGNAL, SERVING, STARTING, STOPPING
-from kvstore.cli.server.supervisor import (
+from kvstore.client import Client
+from kvstore.storage.directory import holder
+from kvstore.supervisor import host_directory
+from kvstore.supervisor.host_link import DUMP_SIGNAL, SERVING, STARTING, STOPPING
+from kvstore.supervisor.supervisor import (
     HUNG_LOOKS,
     HUNG_START_LOOKS,
     STABLE_SECONDS,
@@ -29,8 +31,6 @@ from kvstore.cli.server.supervisor import (
     Supervisor,
     size_warnings,
 )
-from kvstore.client import Client
-from kvstore.storage.directory import holder
 from kvstore.system.child_process import activity, environment, tie_to_parent
 from kvstore.testing.checked_load import Load
 from kvstore.testing.polling import until
@@ -359,7 +359,7 @@ async def test_three_hosts_keep_writing_through_a_dead_node_a_dead_host_and_a_dr
 
 HANG_ON_SIGNAL = """
 import asyncio, os, signal, sys, time
-from kvstore.cli.server import supervisor
+from kvstore.supervisor import supervisor
 from kvstore.node import Node
 supervisor.HUNG_LOOKS = supervisor.HUNG_START_LOOKS = 5
 def deadlock(*_):

@@ -26,13 +26,13 @@ from kvstore.base.clock import SystemClock
 from kvstore.base.damage import NO_SHARD, STATE_FILE, Repair
 from kvstore.base.errors import KVError
 from kvstore.base.shards import keyspace_prefix
-from kvstore.cli.server.host_link import RESTARTS
 from kvstore.client import Client
 from kvstore.meta.archives import AGE_LIMIT_SECONDS_MIN, ArchiveReport, CutAge
 from kvstore.node.gauges import add_tls_gauge
 from kvstore.operations import Found
 from kvstore.placement import large_groups
 from kvstore.storage.disk_watch import DiskWatch
+from kvstore.supervisor.host_link import RESTARTS
 from kvstore.testing import LocalCluster
 from kvstore.testing.polling import until
 from kvstore.transport.certificates import make_ca, make_node

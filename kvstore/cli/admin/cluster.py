@@ -20,6 +20,7 @@ from kvstore.base.documents.verdict import Fault, Verdict, VerdictState
 from kvstore.base.ids import META_SHARD
 from kvstore.base.shards import uncovered
 from kvstore.base.tasks import Tasks
+from kvstore.base.text import bytes_text, duration_text
 from kvstore.base.verdict import OUTAGES, is_replacing, reasons_of, titled
 from kvstore.cli.admin.placement import can_stop, drain, scatter, undrain
 from kvstore.cli.admin.removal import remove
@@ -28,16 +29,7 @@ from kvstore.cli.failure import CommandFailed
 from kvstore.cli.keys.data import BYTES_HELP, KEY
 from kvstore.cli.reach import DOWN, Contact, Reached, reach_all
 from kvstore.cli.records import readable, typed
-from kvstore.cli.render import (
-    bytes_text,
-    columns,
-    duration_text,
-    note,
-    print_answer,
-    print_json,
-    print_table,
-    round_trip_text,
-)
+from kvstore.cli.render import columns, note, print_answer, print_json, print_table, round_trip_text
 from kvstore.cli.rest import Rest
 from kvstore.cli.shard_routes import field_bytes
 from kvstore.cli.survey import Survey, survey

@@ -8,9 +8,10 @@ import click
 
 from kvstore.base import documents
 from kvstore.base.limits import DEFRAG_SECONDS_MAX
+from kvstore.base.text import bytes_text
 from kvstore.cli import failure
 from kvstore.cli.failure import CommandFailed
-from kvstore.cli.render import bytes_text, print_json
+from kvstore.cli.render import print_json
 from kvstore.cli.target import Target, kvctl_command
 
 

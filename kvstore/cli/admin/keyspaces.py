@@ -18,9 +18,10 @@ from kvstore.api.dashboard.keyspace_load import is_shedding, is_throttled
 from kvstore.base import documents
 from kvstore.base.limits import ETCD_REQUEST_BYTES_MAX, ETCD_TXN_OPERATIONS_MAX, MIB
 from kvstore.base.policy_document import ETCD_LIMITS, HISTORY_UNLIMITED, KIND_DEFAULTS
+from kvstore.base.text import bytes_text, duration_text
 from kvstore.cli.durations import parse_seconds
 from kvstore.cli.failure import CommandFailed
-from kvstore.cli.render import bytes_text, duration_text, note, print_json, print_table, warn
+from kvstore.cli.render import note, print_json, print_table, warn
 from kvstore.cli.target import Target, kvctl_command, run, target_of, target_options
 from kvstore.cli.threads import confirm
 

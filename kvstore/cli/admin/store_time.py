@@ -9,12 +9,13 @@ from contextlib import AbstractAsyncContextManager, asynccontextmanager
 import click
 
 from kvstore.base import documents
+from kvstore.base.text import duration_text
 from kvstore.base.versions import SINCE, Feature
 from kvstore.cli import failure
 from kvstore.cli.backups.restore_scope import SAME_OFFSET_MS
 from kvstore.cli.durations import parse_seconds
 from kvstore.cli.failure import CommandFailed
-from kvstore.cli.render import duration_text, print_json, warn
+from kvstore.cli.render import print_json, warn
 from kvstore.cli.rest import Rest
 from kvstore.cli.target import Target, kvctl_command, run, target_of, target_options
 

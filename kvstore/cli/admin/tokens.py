@@ -18,11 +18,12 @@ import msgspec
 from kvstore.base import documents
 from kvstore.base.errors import KVError
 from kvstore.base.policy_document import Access, GrantEntry, check_credential_name
+from kvstore.base.text import counted
 from kvstore.cli import failure
 from kvstore.cli.durations import parse_seconds
 from kvstore.cli.failure import CommandFailed
 from kvstore.cli.records import readable
-from kvstore.cli.render import counted, note, print_json, print_table, warn
+from kvstore.cli.render import note, print_json, print_table, warn
 from kvstore.cli.shard_routes import field_bytes
 from kvstore.cli.target import Target, kvctl_command, target_options
 

@@ -22,6 +22,7 @@ from kvstore.base.clock import SystemClock
 from kvstore.base.errors import Forbidden, KVError, NotFound
 from kvstore.base.limits import MIB
 from kvstore.base.tasks import Tasks
+from kvstore.base.text import counted
 from kvstore.base.times import format_ms
 from kvstore.cli import failure
 from kvstore.cli.backups.archive_cluster import RestCluster
@@ -35,7 +36,7 @@ from kvstore.cli.backups.write_lock import writing
 from kvstore.cli.durations import parse_ttl
 from kvstore.cli.failure import CommandFailed
 from kvstore.cli.progress import ProgressLine
-from kvstore.cli.render import counted, print_json, warn
+from kvstore.cli.render import print_json, warn
 from kvstore.cli.rest import Rest
 from kvstore.cli.target import NumberRange, Target, kvctl_command
 from kvstore.cli.threads import in_daemon_thread

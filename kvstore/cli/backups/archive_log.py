@@ -10,8 +10,8 @@ import sys
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 
+from kvstore.base.text import visible
 from kvstore.base.times import format_ms
-from kvstore.cli.render import visible
 from kvstore.cli.server.logs import notice_record
 from kvstore.system.queued_output import queue_stream
 

@@ -25,6 +25,7 @@ from kvstore.backup.run import BackupRun, Stuck
 from kvstore.backup.store import DirectoryStore, Store, StoreError
 from kvstore.backup.verify import verify
 from kvstore.base.limits import MIB
+from kvstore.base.text import bytes_text, counted, visible
 from kvstore.base.times import format_ms
 from kvstore.cli import failure
 from kvstore.cli.backups.backup_scope import BackupScope, warn_of_ignored_keyspace
@@ -33,7 +34,7 @@ from kvstore.cli.backups.write_lock import writing
 from kvstore.cli.failure import CommandFailed
 from kvstore.cli.progress import ProgressLine
 from kvstore.cli.reach import reach_all
-from kvstore.cli.render import bytes_text, counted, note, print_json, visible, warn
+from kvstore.cli.render import note, print_json, warn
 from kvstore.cli.rest import NotReached, Rest
 from kvstore.cli.target import NumberRange, Target, kvctl_command
 from kvstore.cli.threads import in_daemon_thread

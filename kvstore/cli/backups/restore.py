@@ -14,6 +14,7 @@ import click
 
 from kvstore.backup.files import holds_backup
 from kvstore.backup.store import StoreError
+from kvstore.base.text import counted
 from kvstore.base.times import to_ms
 from kvstore.cli import failure
 from kvstore.cli.backups.archive_reports import location_of
@@ -26,7 +27,7 @@ from kvstore.cli.backups.restore_source import Source, backup_source
 from kvstore.cli.backups.storage_options import Storage, history_option, storage_options
 from kvstore.cli.durations import parse_time
 from kvstore.cli.failure import CommandFailed
-from kvstore.cli.render import counted, note, print_json, warn
+from kvstore.cli.render import note, print_json, warn
 from kvstore.cli.rest import Rest
 from kvstore.cli.target import Target, kvctl_command
 from kvstore.etcd_snapshot.reader import valid_metas

@@ -6,8 +6,9 @@ from collections import Counter
 from contextlib import aclosing
 
 from kvstore.backup.restore import Difference, KeyspaceRestore
+from kvstore.base.text import counted, visible
 from kvstore.cli.failure import CommandFailed
-from kvstore.cli.render import counted, visible, warn
+from kvstore.cli.render import warn
 
 KEY_CHARS_MAX = 80
 NAMED_MAX = 5  # keyspaces in one message

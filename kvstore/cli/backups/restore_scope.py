@@ -11,9 +11,10 @@ from msgspec.structs import replace
 from kvstore.backup.manifest import PER_SHARD, RESTORING, TIME_OFFSET, Manifest
 from kvstore.base import documents
 from kvstore.base.policy_document import PolicyDocument, check_name
+from kvstore.base.text import duration_text
 from kvstore.cli import failure
 from kvstore.cli.failure import CommandFailed
-from kvstore.cli.render import duration_text, note, warn
+from kvstore.cli.render import note, warn
 from kvstore.cli.rest import Rest
 
 SAME_OFFSET_MS = 2_000  # a cluster does not correct a smaller difference

@@ -18,6 +18,7 @@ import click
 from kvstore.backup.scratch import ScratchFailed
 from kvstore.base import documents
 from kvstore.base.errors import KVError, QuotaExceeded
+from kvstore.base.text import bytes_text, counted, duration_text
 from kvstore.base.times import format_ms, to_ms
 from kvstore.cli import failure
 from kvstore.cli.backups.rewind_past import Past, from_archive, from_history, keeping_history
@@ -29,7 +30,7 @@ from kvstore.cli.failure import CommandFailed
 from kvstore.cli.keys.data import check_range, range_options
 from kvstore.cli.progress import ProgressLine
 from kvstore.cli.records import field, readable, shortened
-from kvstore.cli.render import bytes_text, counted, duration_text, note, print_json, warn
+from kvstore.cli.render import note, print_json, warn
 from kvstore.cli.target import Target, kvctl_command
 from kvstore.cli.threads import confirm, in_daemon_thread
 

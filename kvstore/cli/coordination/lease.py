@@ -9,10 +9,11 @@ from typing import TYPE_CHECKING, Any
 import click
 
 from kvstore.base.errors import KVError, Retry
+from kvstore.base.text import duration_text
 from kvstore.cli.durations import parse_ttl
 from kvstore.cli.keys.data import parse_lease_id, reading
 from kvstore.cli.records import field, readable
-from kvstore.cli.render import duration_text, print_json, print_table, warn
+from kvstore.cli.render import print_json, print_table, warn
 from kvstore.cli.target import Target, kvctl_command
 
 if TYPE_CHECKING:

@@ -8,10 +8,11 @@ from typing import TYPE_CHECKING
 import click
 
 from kvstore.base.errors import NotFound
+from kvstore.base.text import counted
 from kvstore.cli.durations import parse_seconds
 from kvstore.cli.keys.data import KEY, VALUE, reading
 from kvstore.cli.records import field, readable
-from kvstore.cli.render import counted, note, print_json, print_table
+from kvstore.cli.render import note, print_json, print_table
 from kvstore.cli.target import Target, kvctl_command
 
 if TYPE_CHECKING:

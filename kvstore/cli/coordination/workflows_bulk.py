@@ -15,9 +15,10 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 import click
 
 from kvstore.base.errors import Code, KVError
+from kvstore.base.text import counted, visible
 from kvstore.cli import failure
 from kvstore.cli.records import readable
-from kvstore.cli.render import counted, note, print_json, print_table, visible
+from kvstore.cli.render import note, print_json, print_table
 from kvstore.cli.target import Target
 from kvstore.cli.threads import confirm
 from kvstore.runs import queries

@@ -7,8 +7,9 @@ from typing import Any
 
 import click
 
+from kvstore.base.text import duration_text, visible
 from kvstore.cli.records import readable
-from kvstore.cli.render import duration_text, print_table, to_json, visible, warn
+from kvstore.cli.render import print_table, to_json, warn
 from kvstore.runs import views
 from kvstore.runs.limits import TIME_MAX
 from kvstore.runs.records import Failure

@@ -24,6 +24,7 @@ from typing import Any
 import click
 
 import kvstore
+from kvstore.base.text import visible
 from kvstore.cli.deploy.description import (
     ARCHIVE,
     DATA,
@@ -41,7 +42,6 @@ from kvstore.cli.deploy.description import (
 from kvstore.cli.deploy.host_folder import INSTALLED, SCRIPTS, HostFolder, installed_record, trust_in, write_files
 from kvstore.cli.deploy.local_host import LocalHost, NotYet, wait_for
 from kvstore.cli.deploy.systemd import Exited, InstallFailed, Service, State, require_systemd_and_root
-from kvstore.cli.render import visible
 from kvstore.cli.target import NumberRange
 
 FORMING_SECONDS = 3.0  # for a few attempts to reach the other hosts

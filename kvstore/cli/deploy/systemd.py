@@ -10,7 +10,7 @@ from pathlib import Path
 
 import click
 
-from kvstore.cli.render import visible
+from kvstore.base.text import visible
 
 UNITS = Path("/etc/systemd/system")
 COMMAND_SECONDS = 150.0  # a stop takes up to 35 s, and a start waits for the network and for mounts

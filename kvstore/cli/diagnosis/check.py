@@ -13,9 +13,10 @@ from kvstore.base import documents
 from kvstore.base.ids import META_SHARD
 from kvstore.base.limits import SNAPSHOT_SECONDS_MAX
 from kvstore.base.tasks import Tasks
+from kvstore.base.text import counted
 from kvstore.cli import failure
 from kvstore.cli.failure import CommandFailed
-from kvstore.cli.render import counted, print_json
+from kvstore.cli.render import print_json
 from kvstore.cli.rest import Rest
 from kvstore.cli.target import Target, kvctl_command
 

@@ -18,6 +18,7 @@ from textwrap import indent
 import click
 
 from kvstore.base.documents.verdict import Verdict, VerdictState
+from kvstore.base.text import counted
 from kvstore.cli import failure
 from kvstore.cli.diagnosis import (
     doctor_availability,
@@ -32,7 +33,7 @@ from kvstore.cli.diagnosis import (
     doctor_workflows,
 )
 from kvstore.cli.diagnosis.evidence import BAD, REMARK, WARNING, Evidence, Finding, Skipped, gather
-from kvstore.cli.render import counted, print_json
+from kvstore.cli.render import print_json
 from kvstore.cli.target import Target, kvctl_command
 
 MARKS = {BAD: ("✗", "red"), WARNING: ("!", "yellow"), REMARK: ("·", "blue")}

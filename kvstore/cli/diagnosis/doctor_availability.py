@@ -6,6 +6,7 @@ from collections.abc import Iterable, Iterator, Sequence
 
 from kvstore.api.dashboard.standing import Trouble
 from kvstore.base.ids import DEFAULT_KEYSPACE_NAME, META_SHARD
+from kvstore.base.text import counted, duration_text
 from kvstore.base.verdict import incomplete_keyspaces, is_replacing
 from kvstore.cli.diagnosis import (
     doctor_damage,
@@ -18,7 +19,6 @@ from kvstore.cli.diagnosis.evidence import (
     shards_named,
 )
 from kvstore.cli.diagnosis.observed import ShardSeen
-from kvstore.cli.render import counted, duration_text
 from kvstore.recovery.findings import listing
 
 

@@ -5,8 +5,8 @@ from __future__ import annotations
 import shlex
 from collections.abc import Iterator
 
+from kvstore.base.text import counted, duration_text
 from kvstore.cli.diagnosis.evidence import WARNING, Evidence, Finding
-from kvstore.cli.render import counted, duration_text
 
 
 def archives(evidence: Evidence) -> Iterator[Finding]:

@@ -8,6 +8,7 @@ from kvstore.api.dashboard.keyspace_load import demand, is_shedding
 from kvstore.api.dashboard.warn_levels import WARN, is_short_of_space
 from kvstore.base import documents
 from kvstore.base.disk_space import floor_bytes_before_0_6
+from kvstore.base.text import bytes_text
 from kvstore.cli.diagnosis.evidence import (
     BAD,
     WARNING,
@@ -16,7 +17,6 @@ from kvstore.cli.diagnosis.evidence import (
     shards_named,
 )
 from kvstore.cli.records import typed
-from kvstore.cli.render import bytes_text
 from kvstore.cli.shard_routes import field_bytes
 from kvstore.recovery.findings import listing
 

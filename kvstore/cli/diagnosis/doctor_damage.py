@@ -14,9 +14,9 @@ from kvstore.base import documents
 from kvstore.base.damage import NO_SHARD, STATE_FILE, Repair
 from kvstore.base.damage_text import is_current, place_text, repair_text, unrepaired_shards
 from kvstore.base.ids import META_SHARD
+from kvstore.base.text import duration_text, visible
 from kvstore.base.verdict import NAMED_MAX, shards_text
 from kvstore.cli.diagnosis.evidence import BAD, REMARK, WARNING, Evidence, Finding
-from kvstore.cli.render import duration_text, visible
 
 _HEAL_KEY = "kvctl put KEY VALUE  # or kvctl delete KEY: either heals a damaged key"
 _CUT_LOG = "kvctl recover --help  # if the shard has stopped: it keeps the writes before the damaged entry"

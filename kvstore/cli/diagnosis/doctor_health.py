@@ -8,10 +8,10 @@ from typing import Literal, NamedTuple
 
 from kvstore.api.dashboard.warn_levels import WARN
 from kvstore.base.health import STALLS, Ailment
+from kvstore.base.text import bytes_text, duration_text
 from kvstore.base.verdict import is_beyond_budget
 from kvstore.cli.diagnosis.evidence import BAD, REMARK, WARNING, Evidence, Finding
 from kvstore.cli.diagnosis.observed import NodeSeen
-from kvstore.cli.render import bytes_text, duration_text
 
 CLOCK_MS_BAD = 5_000  # writes with a timestamp this far ahead are rejected
 CATCH_UP_SECONDS_BAD = 3_600  # a longer wait may be worse than the outage that the remedy takes

@@ -10,8 +10,8 @@ from dataclasses import dataclass
 from typing import cast
 
 from kvstore.base import documents
+from kvstore.base.text import duration_text
 from kvstore.cli.diagnosis.evidence import REMARK, WARNING, Evidence, Finding
-from kvstore.cli.render import duration_text
 
 LEADERSHIPS_PER_SHARD = 4
 RESTART_SECONDS = 900

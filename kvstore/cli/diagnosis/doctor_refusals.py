@@ -10,8 +10,8 @@ from collections.abc import Iterator
 from kvstore.admin.health import CERTIFICATE_NAMES, CERTIFICATE_SECONDS
 from kvstore.admin.tenant_usage import KEYSPACE_LEASES_MAX
 from kvstore.api.dashboard.keyspace_load import is_throttled
+from kvstore.base.text import bytes_text, duration_text
 from kvstore.cli.diagnosis.evidence import BAD, REMARK, WARNING, Evidence, Finding
-from kvstore.cli.render import bytes_text, duration_text
 
 DAY_SECONDS = 86_400
 CREDENTIAL_SECONDS = 14 * DAY_SECONDS

@@ -7,6 +7,7 @@ from collections.abc import Iterator, Mapping
 from kvstore.base import documents
 from kvstore.base.damage_text import unrepaired_shards
 from kvstore.base.ids import META_SHARD
+from kvstore.base.text import counted
 from kvstore.base.verdict import LAG_ENTRIES
 from kvstore.cli.diagnosis.check import is_only_damaged
 from kvstore.cli.diagnosis.doctor_availability import meta_note, without_quorum
@@ -18,7 +19,6 @@ from kvstore.cli.diagnosis.evidence import (
     Finding,
     shards_named,
 )
-from kvstore.cli.render import counted
 from kvstore.placement.model.observed import NodeView
 from kvstore.placement.model.view import homes, meta_voters_wanted
 from kvstore.recovery.findings import listing

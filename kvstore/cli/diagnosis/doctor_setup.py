@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Iterator, Mapping
 
+from kvstore.base.text import counted
 from kvstore.cli.diagnosis.evidence import (
     REMARK,
     WARNING,
@@ -13,7 +14,6 @@ from kvstore.cli.diagnosis.evidence import (
     shards_named,
 )
 from kvstore.cli.diagnosis.observed import NodeSeen, ShardSeen
-from kvstore.cli.render import counted
 
 
 def placement_driver(evidence: Evidence) -> Iterator[Finding]:

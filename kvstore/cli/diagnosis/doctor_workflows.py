@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections.abc import Iterator
 
 from kvstore.base.ids import DEFAULT_KEYSPACE_NAME
+from kvstore.base.text import counted, duration_text
 from kvstore.cli.diagnosis.evidence import REMARK, WARNING, Evidence, Finding
-from kvstore.cli.render import counted, duration_text
 
 UNSERVED_SECONDS = 60  # longer than a worker's restart
 LATE_SECONDS = 300

@@ -19,12 +19,13 @@ import click
 from kvstore.api.dashboard.snapshot import quantile_ms
 from kvstore.api.dashboard.standing import TROUBLES
 from kvstore.base.errors import NotFound
+from kvstore.base.text import bytes_text
 from kvstore.cli import failure, records
 from kvstore.cli.diagnosis.observed import Observed, ShardSeen, look
 from kvstore.cli.failure import CommandFailed
 from kvstore.cli.keys.data import BYTES_HELP, KEY
 from kvstore.cli.reach import Reached, direct_url
-from kvstore.cli.render import bytes_text, note, print_json
+from kvstore.cli.render import note, print_json
 from kvstore.cli.rest import NotReached, Rest
 from kvstore.cli.shard_routes import field_bytes
 from kvstore.cli.target import Target, kvctl_command

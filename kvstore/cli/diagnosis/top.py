@@ -17,11 +17,12 @@ from kvstore.api.dashboard.standing import SEVERE, TROUBLES, Trouble
 from kvstore.api.dashboard.warn_levels import is_short_of_space
 from kvstore.base import documents
 from kvstore.base.documents.verdict import VerdictState
+from kvstore.base.text import bytes_text, counted, duration_text
 from kvstore.cli.admin.keyspaces import state_of
 from kvstore.cli.diagnosis.doctor import MARKS, diagnose
 from kvstore.cli.diagnosis.evidence import BAD, WARNING, Evidence, gaps
 from kvstore.cli.diagnosis.observed import Observed, ShardSeen, look, watch
-from kvstore.cli.render import WIDE, bytes_text, counted, duration_text, print_json
+from kvstore.cli.render import WIDE, print_json
 from kvstore.cli.rest import Report
 from kvstore.cli.target import Target, kvctl_command
 

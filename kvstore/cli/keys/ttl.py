@@ -8,10 +8,11 @@ from typing import TYPE_CHECKING
 import click
 
 from kvstore.base.errors import NotFound
+from kvstore.base.text import duration_text
 from kvstore.cli.durations import parse_ttl
 from kvstore.cli.keys.data import BYTES_HELP, KEY, no_such_key, reading
 from kvstore.cli.records import field
-from kvstore.cli.render import duration_text, print_json
+from kvstore.cli.render import print_json
 from kvstore.cli.target import Target, kvctl_command
 
 if TYPE_CHECKING:

@@ -21,8 +21,8 @@ import click
 from kvstore.base import documents
 from kvstore.base.config import EtcdAddress
 from kvstore.base.errors import StartRefused
+from kvstore.base.text import counted
 from kvstore.cli.cluster_status import NodeView, changes, node_view, shard_views
-from kvstore.cli.render import counted
 from kvstore.cli.server.dev_processes import (
     HOST,
     NodeProcess,

@@ -13,8 +13,8 @@ from collections.abc import Iterator, Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, Protocol
 
+from kvstore.base.text import duration_text
 from kvstore.cli.cluster_status import NodeView, shard_views
-from kvstore.cli.render import duration_text
 from kvstore.cli.server.dev_processes import NodeProcess
 from kvstore.system.child_process import describe_exit
 

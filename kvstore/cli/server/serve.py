@@ -36,13 +36,14 @@ from kvstore.cli.server.secret_file import read_secrets, with_bom_variants
 from kvstore.cli.server.settings import SETTINGS, SUPERVISED, ServeSettings, resolve
 from kvstore.cli.target import new_event_loop
 from kvstore.system import allocator
-from kvstore.system.child_process import EXIT_WITH_STDIN
+from kvstore.system.child_process import EXIT_WITH_STDIN, start_child
 from kvstore.system.core_dumps import disable_core_dumps
 from kvstore.system.crash_guard import SERVING_CPU_SECONDS, STARTING_CPU_SECONDS, CrashGuard
 from kvstore.system.queued_output import dropped_lines, exit_now, limit_native_waits, queue_stream
 
 if TYPE_CHECKING:
     from kvstore.node import Node
+    from kvstore.supervisor.host_plan import HostPlan
 
 log = logging.getLogger("kvstore.serve")
 
@@ -110,7 +111,7 @@ def serve(config_file: Path | None, **flags: Any) -> None:
         )
         logs.configure(node=settings.config.name, form=settings.log_format, level=settings.log_level)
         if os.environ.get(EXIT_WITH_STDIN):
-            from kvstore.cli.server.host_link import follow_parent
+            from kvstore.supervisor.host_link import follow_parent
 
             threading.Thread(target=follow_parent, name="parent-watch", daemon=True).start()
         code = _run(settings, supervised=True) if inherited else _run_host(settings)
@@ -122,17 +123,28 @@ def serve(config_file: Path | None, **flags: Any) -> None:
     sys.exit(code)
 
 
+async def _start_supervised(plan: HostPlan, place: int) -> asyncio.subprocess.Process:
+    # Like the supervisor, a node imports from the working directory only under `python -m`.
+    flags = () if getattr(sys.modules["__main__"], "__spec__", None) else ("-P",)
+    return await start_child(
+        (sys.executable, *flags, "-m", "kvstore.cli", "serve", "--name", plan.nodes[place].name),  # the name is for ps
+        stdout=asyncio.subprocess.PIPE,
+        variables={SUPERVISED: json.dumps(plan.values(place), default=str)},
+        blocked=(signal.SIGHUP,),
+    )
+
+
 def _run_host(settings: ServeSettings) -> int:
-    from kvstore.cli.server import host_directory
+    from kvstore.supervisor import host_directory
 
     config = settings.config
     if settings.processes > 1:
-        from kvstore.cli.server.host_plan import plan_host
-        from kvstore.cli.server.supervisor import supervise
+        from kvstore.supervisor.host_plan import plan_host
+        from kvstore.supervisor.supervisor import supervise
 
-        plan = plan_host(settings)
+        plan = plan_host(config, settings.processes, settings.values)
         with host_directory.locked(config.data, name=config.name, processes=settings.processes):
-            return asyncio.run(supervise(plan))
+            return asyncio.run(supervise(plan, partial(_start_supervised, plan)))
     if not host_directory.is_divided(config.data):
         return _run(settings)
     with host_directory.locked(config.data, name=config.name, processes=1):
@@ -142,8 +154,8 @@ def _run_host(settings: ServeSettings) -> int:
 
 def _run(settings: ServeSettings, *, supervised: bool = False) -> int:
     from kvstore.api.http.open_files import prepare_open_files
-    from kvstore.cli.server.host_directory import mark_removed
     from kvstore.storage.os_limits import explain_limit
+    from kvstore.supervisor.host_directory import mark_removed
 
     for warning in settings.warnings:
         log.warning(warning)
@@ -196,7 +208,7 @@ async def _serve(
     node: Node, guard: CrashGuard, stop_requested: asyncio.Future[Any], settings: ServeSettings, *, supervised: bool
 ) -> None:
     """Run the node until it has stopped, on request or because a file is damaged."""
-    from kvstore.cli.server.host_link import attend, start
+    from kvstore.supervisor.host_link import attend, start
     from kvstore.system.collector import Collector
 
     starting = asyncio.create_task(start(node) if supervised else node.start(), name="start")

@@ -7,8 +7,9 @@ from dataclasses import asdict
 import click
 
 from kvstore.base.errors import KVError
+from kvstore.base.text import counted, visible
 from kvstore.cli import failure
-from kvstore.cli.render import counted, print_json, visible, warn
+from kvstore.cli.render import print_json, warn
 from kvstore.client import Client
 from kvstore.workflows import RunProblem, Worker
 

@@ -26,12 +26,13 @@ import click
 from kvstore.base import documents
 from kvstore.base.errors import KVError, Overloaded, TooLarge
 from kvstore.base.limits import KEY_BYTES_MAX, KIB, LONG_KEY_BYTES_MAX
+from kvstore.base.text import counted
 from kvstore.cli import failure
 from kvstore.cli.failure import CommandFailed
 from kvstore.cli.keys.data import TIME_HELP, at_option, check_range, range_options
 from kvstore.cli.progress import ProgressLine
 from kvstore.cli.records import EXPORT_FAILED, BadLine, encode_line, readable
-from kvstore.cli.render import counted, note, print_json, warn, without_controls
+from kvstore.cli.render import note, print_json, warn, without_controls
 from kvstore.cli.target import OPERATION_SECONDS, Target, kvctl_command
 from kvstore.cli.text_input import TextInput, UnreadableInput
 from kvstore.cli.threads import in_daemon_thread

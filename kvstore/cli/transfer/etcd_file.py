@@ -27,10 +27,11 @@ from kvstore.base.limits import (
     RESTORE_RECORDS_MAX,
     REVISION_RESTORED_MAX,
 )
+from kvstore.base.text import counted
 from kvstore.cli.failure import CommandFailed, describe_os_error
 from kvstore.cli.progress import ProgressLine
 from kvstore.cli.records import readable
-from kvstore.cli.render import counted, note, warn
+from kvstore.cli.render import note, warn
 from kvstore.cli.text_input import TextInput, UnreadableInput
 from kvstore.cli.threads import in_daemon_thread
 from kvstore.cli.transfer.etcd_source import Header, Page, SourceKey

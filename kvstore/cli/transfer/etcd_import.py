@@ -21,13 +21,14 @@ from kvstore.base import documents
 from kvstore.base.errors import KVError
 from kvstore.base.ids import DEFAULT_KEYSPACE_NAME
 from kvstore.base.limits import ETCD_REQUEST_BYTES_DEFAULT, KIB, LONG_KEY_BYTES_MAX
+from kvstore.base.text import counted
 from kvstore.base.versions import Feature
 from kvstore.cli import failure
 from kvstore.cli.backups.restore_upload import Uploader
 from kvstore.cli.failure import CommandFailed
 from kvstore.cli.progress import ProgressLine
 from kvstore.cli.records import readable
-from kvstore.cli.render import counted, print_json, warn
+from kvstore.cli.render import print_json, warn
 from kvstore.cli.shard_routes import field_bytes
 from kvstore.cli.target import Target
 from kvstore.cli.transfer.etcd_file import FileSource

@@ -18,7 +18,6 @@ import json
 import logging
 import os
 import signal
-import sys
 from collections import Counter
 from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import dataclass, field
@@ -28,13 +27,12 @@ from functools import partial
 from kvstore.base.config import NodeConfig
 from kvstore.base.errors import StartRefused
 from kvstore.base.limits import MIB
-from kvstore.cli.server import host_directory, host_link
-from kvstore.cli.server.host_plan import HostPlan
-from kvstore.cli.server.settings import SUPERVISED
 from kvstore.gossip.endpoint import bind_datagrams
 from kvstore.node.http import bind_address
+from kvstore.supervisor import host_directory, host_link
+from kvstore.supervisor.host_plan import HostPlan
 from kvstore.system import cgroups
-from kvstore.system.child_process import activity, describe_exit, signal_child, start_child
+from kvstore.system.child_process import activity, describe_exit, signal_child
 
 log = logging.getLogger("kvstore.supervisor")
 
@@ -254,9 +252,12 @@ class Supervisor:
             self._stop.set()
 
 
-async def supervise(plan: HostPlan) -> int:
-    """Run the host, whose directory the caller has locked, and return the exit code. Raises StartRefused."""
-    supervisor = Supervisor([Child(node, partial(_start, plan, place)) for place, node in enumerate(plan.nodes)])
+async def supervise(plan: HostPlan, start: Callable[[int], Awaitable[asyncio.subprocess.Process]]) -> int:
+    """Run the host, whose directory the caller has locked, and return the exit code. Raises StartRefused.
+
+    `start` starts the node at a place in the plan, with pipes on its stdin and stdout.
+    """
+    supervisor = Supervisor([Child(node, partial(start, place)) for place, node in enumerate(plan.nodes)])
 
     def on_signal(number: signal.Signals) -> None:
         log.info("stopping", extra={"signal": number.name})
@@ -286,7 +287,7 @@ async def _prepare(plan: HostPlan) -> None:
     if host_directory.divide(root):
         log.info("moved the data of %s to %s", plan.nodes[0].name, plan.nodes[0].data)
     memory = int(min(cgroups.machine_bytes(), cgroups.memory_limit()))
-    budget = plan.settings.config.memory_bytes
+    budget = plan.nodes[0].memory_bytes
     for warning in size_warnings(len(plan.nodes), budget, cores=cgroups.cores(), memory_bytes=memory):
         log.warning(warning)
 
@@ -310,14 +311,3 @@ def size_warnings(processes: int, budget_bytes: int, *, cores: int, memory_bytes
             f"container has {memory_bytes // MIB} MiB: lower --memory or --processes"
         )
     return warnings
-
-
-async def _start(plan: HostPlan, place: int) -> asyncio.subprocess.Process:
-    # Like the supervisor, a node imports from the working directory only under `python -m`.
-    flags = () if getattr(sys.modules["__main__"], "__spec__", None) else ("-P",)
-    return await start_child(
-        (sys.executable, *flags, "-m", "kvstore.cli", "serve", "--name", plan.nodes[place].name),  # the name is for ps
-        stdout=asyncio.subprocess.PIPE,
-        variables={SUPERVISED: json.dumps(plan.values(place), default=str)},
-        blocked=(signal.SIGHUP,),
-    )

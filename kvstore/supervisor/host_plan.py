@@ -8,34 +8,33 @@ Invariant: only the first node founds a cluster, so each host has at most one fo
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, replace
 from itertools import combinations
 from typing import Any
 
 from kvstore.base.config import WILDCARD_HOSTS, EtcdAddress, NodeConfig, split_address
 from kvstore.base.errors import StartRefused
-from kvstore.cli.server.host_directory import has_data, node_directory
-from kvstore.cli.server.settings import ServeSettings
+from kvstore.supervisor.host_directory import has_data, node_directory
 
 PORT_MAX = 65_535
 
 
 @dataclass(frozen=True, slots=True)
 class HostPlan:
-    settings: ServeSettings
+    settings: Mapping[str, Any]  # of the whole host, by name
     nodes: Sequence[NodeConfig]
 
     def values(self, place: int) -> dict[str, Any]:
-        """One node's settings by name, as `resolve` takes them. They never come from the configuration file again, so
-        a restarted node cannot pick up a half-finished edit."""
+        """One node's settings by name. They never come from the configuration file again, so a restarted node cannot
+        pick up a half-finished edit."""
         node = self.nodes[place]
         founders, join = dict(node.initial_cluster), list(node.join)
         siblings = [one for one in self.nodes if one is not node and has_data(one.data)]
         if len(founders) <= 1 and siblings:  # with an empty directory, the first node would found a second cluster
             founders, join = {}, list(dict.fromkeys([*join, *(one.advertise_address for one in siblings)]))
         return {
-            **self.settings.values,
+            **self.settings,
             "processes": 1,
             "memory": node.memory_bytes,
             "name": node.name,
@@ -50,9 +49,8 @@ class HostPlan:
         }
 
 
-def plan_host(settings: ServeSettings) -> HostPlan:
+def plan_host(config: NodeConfig, count: int, settings: Mapping[str, Any]) -> HostPlan:
     """Raises StartRefused."""
-    config, count = settings.config, settings.processes
     _check_ports(config, count)
     labels = {**config.labels, "host": config.labels.get("host") or config.name}
     first = replace(config, data=node_directory(config.data, 1), labels=labels)
