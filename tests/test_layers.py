@@ -43,6 +43,9 @@ LAYERS = (
     "kvstore.client",
     "kvstore.recipes",
     "kvstore.workflows",
+    "kvstore.remote",
+    "kvstore.restore",
+    "kvstore.rewind",
     "kvstore.testing",
     "kvstore.pytest_plugin",
     "kvstore.cli",
@@ -162,6 +165,7 @@ def test_scheduling_is_pure() -> None:
         ("benchmarks", "tests"),
         ("kvstore/recipes", r"raft|kvstore(?!\.client$|\.recipes)"),  # only the client's public names
         ("kvstore/workflows", r"raft|kvstore(?!\.client$|\.recipes|\.workflows|\.runs)"),
+        *[(f"kvstore/{name}", "click|rich") for name in ("supervisor", "remote", "restore", "rewind")],
         ("kvstore/api/http", r"kvstore\.api(?!\.http\b)"),  # it lies below the front ends
         ("kvstore/api", r"kvstore\.(host|replica|router\.(?!attempts|forward))"),  # front ends go through service/
     ],

@@ -26,12 +26,12 @@ from kvstore.archive.catalog import Archive
 from kvstore.archive.follower import Follower, Options
 from kvstore.backup.store import DirectoryStore
 from kvstore.base.clock import SystemClock
-from kvstore.cli.backups.archive_cluster import RestCluster
-from kvstore.cli.rest import Rest
-from kvstore.cli.threads import in_daemon_thread
 from kvstore.cli.transfer.bulk import put_all
 from kvstore.client import Client
+from kvstore.remote.rest import Rest
+from kvstore.remote.rest_cluster import RestCluster
 from kvstore.system.child_process import tie_to_parent
+from kvstore.system.threads import in_daemon_thread
 from kvstore.testing.process_cluster import ProcessCluster
 
 CALLERS = 256

@@ -10,8 +10,8 @@ from aiohttp.client_proto import ResponseHandler
 
 from jepsen.sim.network import CLIENTS, Network, Stream
 from kvstore.base.errors import Unavailable
-from kvstore.cli.rest import CONNECT_SECONDS, Rest
 from kvstore.client.credentials import Credentials
+from kvstore.remote.rest import CONNECT_SECONDS, Rest
 
 
 class SimKvctlRest(Rest):

@@ -21,7 +21,7 @@ from jepsen.workloads.register import RegisterRest
 from jepsen.workloads.rest import SECONDS_MAX, Answered, OverRest, accepted
 from jepsen.workloads.sync import InThread, RegisterSync
 from kvstore.base.errors import Timeout, Unavailable
-from kvstore.cli.rest import Rest
+from kvstore.remote.rest import Rest
 
 
 class SimRest(OverRest):

@@ -23,8 +23,8 @@ from jepsen.workloads.cross_shard import SLOTS, CrossShard
 from jepsen.workloads.recorder import Answer, Op
 from jepsen.workloads.rest import SECONDS_MAX, OverRest
 from kvstore.base.errors import KVError
-from kvstore.cli.rest import Rest
 from kvstore.client import Client, Transaction
+from kvstore.remote.rest import Rest
 
 SHARES = {
     "transfer": 30, "put": 20, "delete": 7, "clear": 1, "set_ttl": 22, "lease": 5, "revoke": 3,

@@ -29,8 +29,8 @@ from kvstore.backup.frames import BackupDamaged, Frame
 from kvstore.backup.store import StoreError
 from kvstore.base.errors import KVError, Unavailable
 from kvstore.base.ids import DEFAULT_KEYSPACE_NAME
-from kvstore.cli.backups.archive_cluster import RestCluster
-from kvstore.cli.rest import Rest
+from kvstore.remote.rest import Rest
+from kvstore.remote.rest_cluster import RestCluster
 
 T = TypeVar("T")
 

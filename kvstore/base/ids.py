@@ -20,6 +20,7 @@ DEFAULT_SHARD = ShardId(2)
 SYSTEM_KEYSPACE = KeyspaceId(0)
 DEFAULT_KEYSPACE = KeyspaceId(1)
 DEFAULT_KEYSPACE_NAME = "default"
+LOCK_KEYSPACE = "kvstore-bucket-locks"  # kvctl keeps the locks of bucket files here; it is never backed up
 FAMILY_DIGITS = 16
 
 

@@ -4,7 +4,7 @@ Read first: main, which lists every command with its module, and target (options
 commands are in the subpackages; the modules beside this one are what they share.
 
 Invariant: stdout carries only the result; progress, notes and errors go to stderr. With `-o json`, results and errors
-           are JSON. An error is one line and determines the exit code (see failure.py).
+           are JSON. An error is one line and determines the exit code (see remote/failure.py).
 Invariant: store and network errors never produce a traceback.
 Invariant: heavy modules (the client, rich) are imported inside commands, so that `kvctl get` starts quickly.
 

@@ -13,7 +13,7 @@ from typing import Any
 
 import click
 
-from kvstore.cli.failure import FAILED, describe_os_error
+from kvstore.remote.failure import FAILED, describe_os_error
 
 
 class GuardedGroup(click.Group):

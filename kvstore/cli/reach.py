@@ -19,8 +19,8 @@ from urllib.parse import quote
 
 from kvstore.base import documents
 from kvstore.base.verdict import TOO_SLOW
-from kvstore.cli.failure import ACCESS_HINTS, CommandFailed
-from kvstore.cli.rest import NotReached, Rest, describe
+from kvstore.remote.failure import ACCESS_HINTS, CommandFailed
+from kvstore.remote.rest import NotReached, Rest, describe
 
 RELAY_SECONDS = 0.3  # head start of the relayed request
 UP, SLOW, UNASKED, DOWN = "up", "slow", "alive", "down"

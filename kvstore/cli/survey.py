@@ -15,9 +15,9 @@ from itertools import compress
 from kvstore.base import documents
 from kvstore.base.documents.verdict import Verdict
 from kvstore.base.verdict import Absent, Routed, incomplete_keyspaces, judge
-from kvstore.cli.failure import CommandFailed
 from kvstore.cli.reach import DOWN, Reached, reach_all
-from kvstore.cli.rest import NotReached, Rest
+from kvstore.remote.failure import CommandFailed
+from kvstore.remote.rest import NotReached, Rest
 
 
 @dataclass(frozen=True, slots=True)

@@ -23,17 +23,17 @@ import click
 
 from kvstore.base.errors import KVError
 from kvstore.base.ids import DEFAULT_KEYSPACE_NAME
-from kvstore.cli import failure
-from kvstore.cli.failure import CommandFailed
 from kvstore.cli.render import note, to_json
 from kvstore.cli.startup import importing, skip_last_collection
+from kvstore.remote import failure
+from kvstore.remote.failure import CommandFailed
 
 if TYPE_CHECKING:
     import asyncio
 
-    from kvstore.cli.rest import Report, Rest
     from kvstore.client import Client
     from kvstore.client.credentials import Credentials
+    from kvstore.remote.rest import Report, Rest
 
 R = TypeVar("R")
 FC = TypeVar("FC", bound=Callable[..., Any] | click.Command)
@@ -121,14 +121,14 @@ class Target:
         return copy
 
     def rest(self, *, seconds: float = OPERATION_SECONDS) -> Rest:
-        from kvstore.cli.rest import Rest
+        from kvstore.remote.rest import Rest
 
         return Rest(self.endpoints, timeout=self.timeout or seconds, credentials=self.credentials)
 
     @asynccontextmanager
     async def report(self, *, seconds: float = OPERATION_SECONDS) -> AsyncIterator[Report]:
         """For a command that only reports. With --timeout, even a node that seems frozen gets that long."""
-        from kvstore.cli.rest import Report
+        from kvstore.remote.rest import Report
 
         timeout, is_patient = self.timeout or seconds, self.timeout is not None
         async with Report(self.endpoints, timeout=timeout, credentials=self.credentials, is_patient=is_patient) as rest:
@@ -245,6 +245,9 @@ def run(target: Target, body: Callable[[], Awaitable[None]]) -> None:
     with importing():
         import asyncio  # deferred, to keep --help fast
 
+        from kvstore.cli.messages import print_messages
+
+    print_messages()
     skip_last_collection()
     try:
         with asyncio.Runner(loop_factory=new_command_loop) as runner:

@@ -14,9 +14,10 @@ from kvstore.backup.manifest import KeyspaceSettings
 from kvstore.backup.store import DirectoryStore, EncryptedStore
 from kvstore.base.policy_document import PolicyDocument, TenantEntry
 from kvstore.base.times import format_ms
-from kvstore.cli.backups import archive_verify, restore_archive
-from kvstore.cli.backups import restore_run as restore
-from kvstore.cli.failure import CommandFailed
+from kvstore.cli.backups import archive_verify
+from kvstore.remote.failure import CommandFailed
+from kvstore.restore import archive_source as restore_archive
+from kvstore.restore import run as restore
 from kvstore.storage.protocol import Record
 from kvstore.testing.local_cluster import ThreadedCluster
 from tests.archive import samples

@@ -14,8 +14,9 @@ from kvstore.archive.verify import verify
 from kvstore.backup.encryption import Keys
 from kvstore.backup.location import open_store
 from kvstore.backup.store import AlreadyExists, EncryptedStore, StoreError, put
+from kvstore.base.ids import LOCK_KEYSPACE
 from kvstore.cli.backups import write_lock
-from kvstore.cli.backups.write_lock import LOCK_KEYSPACE, writing
+from kvstore.cli.backups.write_lock import writing
 from kvstore.cli.target import Target
 from kvstore.client import SyncClient
 from kvstore.recipes import Lock

@@ -8,8 +8,8 @@ from kvstore.backup import fetch
 from kvstore.backup.location import open_store
 from kvstore.backup.run import BackupRun
 from kvstore.backup.store import put
-from kvstore.cli.backups.write_lock import LOCK_KEYSPACE
-from kvstore.cli.failure import CommandFailed
+from kvstore.base.ids import LOCK_KEYSPACE
+from kvstore.remote.failure import CommandFailed
 from kvstore.testing.local_cluster import ThreadedCluster
 from tests.archive.s3_server import imitate, s3_server, s3_url  # noqa: F401
 from tests.cli.conftest import Kvctl

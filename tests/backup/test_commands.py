@@ -9,8 +9,8 @@ import msgspec
 import pytest
 from click.testing import CliRunner, Result
 
-from kvstore.backup.restore import FLOOR_BITS, REVISION_GAP, floor_of
 from kvstore.cli.main import kvctl
+from kvstore.restore.records import FLOOR_BITS, REVISION_GAP, floor_of
 from kvstore.storage.protocol import Record
 from tests.backup.pieces import write_backup
 

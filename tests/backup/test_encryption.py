@@ -24,7 +24,7 @@ from kvstore.backup.encryption import (
 from kvstore.backup.files import MANIFEST, SNAPSHOTS, open_backup
 from kvstore.backup.frames import BackupDamaged
 from kvstore.backup.run import BackupRun
-from kvstore.cli.failure import CommandFailed
+from kvstore.remote.failure import CommandFailed
 from kvstore.testing.local_cluster import ThreadedCluster
 from tests.cli.conftest import Kvctl
 

@@ -7,7 +7,7 @@ from unittest.mock import AsyncMock, Mock
 
 import pytest
 
-from kvstore.backup.restore import FLOOR_BITS, HEADROOM, REVISION_GAP, KeyspaceRestore, KeyspaceSource
+from kvstore.restore.records import FLOOR_BITS, HEADROOM, REVISION_GAP, KeyspaceRestore, KeyspaceSource
 from tests.backup.pieces import NOW_MS, SOME_DATA, write_backup
 
 SEEN = 5 * REVISION_GAP

@@ -6,9 +6,9 @@ from unittest.mock import Mock
 import pytest
 
 from jepsen.sim.loop import simulated
-from kvstore.cli.backups import restore_upload
-from kvstore.cli.failure import CommandFailed, from_problem
 from kvstore.client import SyncClient
+from kvstore.remote.failure import CommandFailed, from_problem
+from kvstore.restore import upload as restore_upload
 from kvstore.testing.local_cluster import ThreadedCluster
 from tests.cli.conftest import Kvctl
 

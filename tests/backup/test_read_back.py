@@ -5,8 +5,8 @@ import json
 
 import pytest
 
-from kvstore.backup.restore import KeyspaceRestore
 from kvstore.client import SyncClient
+from kvstore.restore.records import KeyspaceRestore
 from kvstore.testing.local_cluster import ThreadedCluster
 from tests.cli.conftest import Kvctl
 

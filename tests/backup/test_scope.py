@@ -8,7 +8,7 @@ import pytest
 
 from kvstore.backup.files import open_backup
 from kvstore.backup.manifest import read
-from kvstore.cli.rest import Rest
+from kvstore.remote.rest import Rest
 from kvstore.testing.local_cluster import ThreadedCluster
 from tests.cli.conftest import Kvctl
 

@@ -7,9 +7,9 @@ from contextlib import asynccontextmanager
 from unittest.mock import AsyncMock, Mock
 
 from jepsen.sim.loop import simulated
-from kvstore.backup.restore import BATCH_BYTES, KeyspaceRestore, KeyspaceSource
-from kvstore.cli.backups.restore_run import RestSink
 from kvstore.operations import Item
+from kvstore.restore.records import BATCH_BYTES, KeyspaceRestore, KeyspaceSource
+from kvstore.restore.run import RestSink
 
 RATE = 15_000  # bytes per second: an eighth of 1 Mbit/s
 

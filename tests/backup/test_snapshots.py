@@ -11,11 +11,11 @@ import pytest
 
 from kvstore.backup import fetch
 from kvstore.base.errors import DiskFull, Invalid, Overloaded, Timeout, Unavailable
-from kvstore.cli.backups.backup_scope import BackupScope
-from kvstore.cli.failure import CommandFailed
 from kvstore.client import snapshot as client_snapshot
 from kvstore.host import backup_source
 from kvstore.operations.two_phase import Prepare, Resolve
+from kvstore.remote.backup_scope import BackupScope
+from kvstore.remote.failure import CommandFailed
 from kvstore.replica.environment import Environment
 from kvstore.service import snapshots
 from kvstore.service.shards import Shards

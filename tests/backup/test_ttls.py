@@ -12,9 +12,9 @@ from kvstore.backup.frames import BackupDamaged, Frame, Kind
 from kvstore.backup.manifest import KeyspaceSettings, read
 from kvstore.backup.piece import PieceCheck
 from kvstore.backup.piece_files import PieceFile
-from kvstore.backup.restore import RestoreRefused, floor_of
 from kvstore.backup.verify import verify
 from kvstore.cli.records import encode_line
+from kvstore.restore.records import RestoreRefused, floor_of
 from kvstore.testing.local_cluster import ThreadedCluster
 from tests.backup.pieces import NOW_MS, SOME_DATA, frames_of, header, stream_of, write_backup
 from tests.cli.conftest import Kvctl

@@ -9,8 +9,8 @@ import pytest
 from jepsen.sim.loop import simulated
 from kvstore.backup import run
 from kvstore.base.errors import Unavailable
-from kvstore.cli.backups import restore_upload
-from kvstore.cli.failure import CommandFailed
+from kvstore.remote.failure import CommandFailed
+from kvstore.restore import upload as restore_upload
 
 
 @simulated

@@ -20,13 +20,13 @@ import msgspec
 import pytest
 
 from kvstore.base.errors import KVError, Overloaded, Timeout, TooLarge
-from kvstore.cli.failure import CommandFailed
 from kvstore.cli.progress import ProgressLine
 from kvstore.cli.records import encode_line
 from kvstore.cli.transfer import bulk
 from kvstore.cli.transfer.bulk import Import, Reader, put_all
 from kvstore.client import SyncClient
 from kvstore.operations import Item
+from kvstore.remote.failure import CommandFailed
 from kvstore.testing import ThreadedCluster
 from tests.cli.conftest import Kvctl, endpoints_of
 

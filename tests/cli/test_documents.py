@@ -10,10 +10,10 @@ from aiohttp import web
 from kvstore.admin import calls
 from kvstore.base import documents
 from kvstore.base.errors import Unavailable
-from kvstore.cli import failure
 from kvstore.cli.diagnosis.doctor import diagnose
-from kvstore.cli.failure import CommandFailed
-from kvstore.cli.rest import document_of
+from kvstore.remote import failure
+from kvstore.remote.failure import CommandFailed
+from kvstore.remote.rest import document_of
 from tests.api.fake_admin import OPERATOR
 from tests.cli.conftest import Kvctl
 from tests.cli.doctor import damage, disk, evidence

@@ -6,10 +6,10 @@ import socket
 import pytest
 
 from jepsen.sim.loop import simulated
-from kvstore.cli import freeze_watch
-from kvstore.cli.backups.backup_scope import BackupScope
-from kvstore.cli.freeze_watch import FreezeWatch
-from kvstore.cli.rest import Rest
+from kvstore.remote import freeze_watch
+from kvstore.remote.backup_scope import BackupScope
+from kvstore.remote.freeze_watch import FreezeWatch
+from kvstore.remote.rest import Rest
 from kvstore.testing import LocalCluster
 
 

@@ -10,9 +10,9 @@ import msgspec
 import pytest
 from aiohttp import web
 
-from kvstore.cli.freeze_watch import Patience
-from kvstore.cli.rest import Report
 from kvstore.cli.survey import survey
+from kvstore.remote.freeze_watch import Patience
+from kvstore.remote.rest import Report
 from kvstore.testing import LocalCluster
 from kvstore.testing.polling import until
 from tests.cli.conftest import Kvctl
@@ -68,7 +68,7 @@ async def nodes(cluster="own", **delays):
     ids=["the first is frozen", "only relayed", "a long status", "a slow cluster", "with --timeout"],
 )
 async def test_who_is_waited_for(monkeypatch, delays, given, is_patient, unreached):
-    monkeypatch.setattr("kvstore.cli.rest.FOR_REPORTS", Patience(0.05, 0.4))
+    monkeypatch.setattr("kvstore.remote.rest.FOR_REPORTS", Patience(0.05, 0.4))
     async with nodes(**delays) as urls, Report(urls[given], timeout=NEVER, is_patient=is_patient) as rest:
         verdict = (await asyncio.wait_for(survey(rest), 30)).verdict
     assert (verdict["unreached"], verdict["state"]) == (unreached, "unknown" if unreached else "healthy")
@@ -77,7 +77,7 @@ async def test_who_is_waited_for(monkeypatch, delays, given, is_patient, unreach
 
 @pytest.mark.medium
 async def test_an_endpoint_in_another_cluster_is_a_fault(monkeypatch):
-    monkeypatch.setattr("kvstore.cli.rest.HEAD_START_SECONDS", NEVER)
+    monkeypatch.setattr("kvstore.remote.rest.HEAD_START_SECONDS", NEVER)
     async with nodes() as own, nodes(cluster="other") as others:
         alias = own[1].replace("127.0.0.1", "localhost")
         async with Report((own[0], alias, others[0]), timeout=NEVER, is_patient=True) as rest:

@@ -64,7 +64,7 @@ def test_get_imports_only_the_client(ctl: Kvctl) -> None:
     ctl("put", "a", "1")
     modules = imported_by("--endpoints", ctl.endpoints, "get", "a")
     assert "kvstore.client" in modules
-    assert not modules & {"rich", "aiohttp.web", "lmdb", "cryptography", "prometheus_client", "kvstore.cli.rest"}
+    assert not modules & {"rich", "aiohttp.web", "lmdb", "cryptography", "prometheus_client", "kvstore.remote.rest"}
 
 
 def test_the_collector_runs_again_after_a_failed_import() -> None:

@@ -15,12 +15,12 @@ from typing import Any
 
 import pytest
 
-from kvstore.cli.failure import CommandFailed
 from kvstore.cli.records import encode_line
 from kvstore.cli.text_input import RECORD_CHARS_MAX
 from kvstore.cli.transfer import json_stream
 from kvstore.cli.transfer.bulk import Reader
 from kvstore.cli.transfer.import_formats import ImportOptions
+from kvstore.remote.failure import CommandFailed
 from tests.cli.conftest import Kvctl
 from tests.cli.serve_process import running
 

@@ -4,8 +4,8 @@ import pytest
 
 from kvstore.api.dashboard.standing import Trouble
 from kvstore.cli.diagnosis.observed import _updates
-from kvstore.cli.failure import CommandFailed
-from kvstore.cli.rest import Rest
+from kvstore.remote.failure import CommandFailed
+from kvstore.remote.rest import Rest
 from tests.api.sample_cluster import SampleCluster
 from tests.cli.doctor import observe
 

@@ -6,7 +6,7 @@ import socket
 import msgspec
 import pytest
 
-from kvstore.cli.rest import Rest
+from kvstore.remote.rest import Rest
 from kvstore.testing import ProcessCluster, ThreadedCluster
 from kvstore.testing.polling import eventually, until
 from kvstore.transport.certificates import make_ca, make_node

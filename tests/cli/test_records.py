@@ -9,7 +9,7 @@ from hypothesis import strategies as st
 
 from kvstore.cli.keys.data import KEY
 from kvstore.cli.records import BadLine, decode_line, encode_line, field, readable, shortened, typed
-from kvstore.cli.shard_routes import field_bytes
+from kvstore.remote.shard_routes import field_bytes
 
 
 @given(st.binary(), st.binary())

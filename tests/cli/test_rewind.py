@@ -14,12 +14,12 @@ import msgspec
 import pytest
 
 from kvstore.base.errors import Compacted, Overloaded, Timeout, Unavailable
-from kvstore.cli.backups.rewind_plan import RewindPlan, Selection, State, Write, Writes, decide
-from kvstore.cli.backups.rewind_run import Rewind
 from kvstore.cli.durations import parse_time
 from kvstore.client import Client
 from kvstore.client.snapshot import HistoryPin
 from kvstore.recipes import Election, Lock, Queue
+from kvstore.rewind.plan import RewindPlan, Selection, State, Write, Writes, decide
+from kvstore.rewind.run import Rewind
 from kvstore.testing.polling import eventually
 from tests.cli import rewinds
 from tests.cli.conftest import Kvctl, endpoints_of

@@ -20,9 +20,9 @@ import pytest
 
 from kvstore.base.errors import Timeout, Unavailable
 from kvstore.cli.records import readable
-from kvstore.cli.rest import Rest
 from kvstore.cli.target import new_command_loop
 from kvstore.client import Client
+from kvstore.remote.rest import Rest
 from kvstore.testing import ThreadedCluster
 from kvstore.transport.certificates import make_ca, make_node
 from tests.cli.conftest import Kvctl, endpoints_of, on_loop, three_nodes

@@ -36,7 +36,9 @@ def test_a_leader_that_misses_the_poll(monkeypatch):
         assert not checks & {"node_down", "under_replicated", "clock"}
         assert "there is no placement driver" not in [one["what"] for one in found]
 
-        monkeypatch.setattr("kvstore.cli.rest.Rest.url", lambda *_: f"http://{ctl.endpoints}")  # only the relay is left
+        monkeypatch.setattr(
+            "kvstore.remote.rest.Rest.url", lambda *_: f"http://{ctl.endpoints}"
+        )  # only the relay is left
         for flags, state in (((), "up"), (("--timeout", "2"), "slow")):  # a node that is not frozen gets the full time
             assert [slow, state] in [line.split()[:2] for line in ctl(*flags, "status").stdout.splitlines()]
 

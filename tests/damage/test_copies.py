@@ -18,8 +18,8 @@ from kvstore.backup.files import open_backup
 from kvstore.backup.snapshots import BackupSnapshots
 from kvstore.backup.store import DirectoryStore
 from kvstore.base.errors import NotFound
-from kvstore.cli.rest import Rest
-from kvstore.cli.shard_routes import parse_routes
+from kvstore.remote.rest import Rest
+from kvstore.remote.shard_routes import parse_routes
 from kvstore.testing import ThreadedCluster
 from kvstore.testing.polling import eventually
 from tests.archive.follower_process import follow  # noqa: F401

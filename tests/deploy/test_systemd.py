@@ -10,10 +10,10 @@ from string import Template
 
 import pytest
 
-from kvstore.cli import failure
 from kvstore.cli.deploy.install import PURGED
 from kvstore.cli.main import kvctl
 from kvstore.cli.server.settings import SETTINGS
+from kvstore.remote import failure
 
 ROOT = Path(__file__).parents[2]
 UNIT = ROOT / "deploy" / "systemd" / "kvstore.service"

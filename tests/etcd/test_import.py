@@ -6,8 +6,8 @@ from contextlib import closing
 
 import pytest
 
-from kvstore.cli.failure import CommandFailed
 from kvstore.cli.transfer import etcd_source
+from kvstore.remote.failure import CommandFailed
 from tests.cli.conftest import Kvctl
 from tests.etcd.clients import GrpcClient, Refused
 from tests.etcd.servers import EtcdCluster, run_etcd

@@ -17,13 +17,13 @@ from types import SimpleNamespace
 import msgspec
 import pytest
 
-from kvstore.cli.backups.restore_upload import Uploader
-from kvstore.cli.failure import CommandFailed
-from kvstore.cli.rest import Rest
 from kvstore.cli.transfer import etcd_file, etcd_import
 from kvstore.etcd_snapshot import pages
 from kvstore.etcd_snapshot.contents import Contents
 from kvstore.etcd_snapshot.reader import BadSnapshot, Database, valid_metas
+from kvstore.remote.failure import CommandFailed
+from kvstore.remote.rest import Rest
+from kvstore.restore.upload import Uploader
 from tests.cli.conftest import Kvctl
 from tests.etcd.clients import GrpcClient
 from tests.etcd.servers import EtcdCluster, run_etcd

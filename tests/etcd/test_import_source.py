@@ -9,9 +9,9 @@ import msgspec
 import pytest
 from aiohttp import test_utils, web
 
-from kvstore.cli.failure import CommandFailed
 from kvstore.cli.transfer import etcd_source
 from kvstore.cli.transfer.etcd_source import EtcdSource
+from kvstore.remote.failure import CommandFailed
 
 KEY = {"key": "YQ==", "create_revision": "2", "mod_revision": "3", "version": "2", "value": "Yg==", "lease": "-7"}
 VALID = {  # for every route

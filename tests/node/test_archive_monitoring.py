@@ -10,15 +10,15 @@ from kvstore.archive.follower import Standing
 from kvstore.base.errors import Conflict, NotFound, Unavailable
 from kvstore.base.ids import META_SHARD
 from kvstore.base.versions import ClusterVersion
-from kvstore.cli.backups import archive_reports
 from kvstore.cli.backups.archive_log import log_lines
-from kvstore.cli.backups.archive_reports import location_of, report_ages
 from kvstore.cli.diagnosis.doctor import diagnose
 from kvstore.cli.diagnosis.evidence import gather
-from kvstore.cli.failure import CommandFailed
 from kvstore.cli.target import Target
 from kvstore.meta.archives import ARCHIVES_MAX, LOCATION_CHARS_MAX, PREFIX, ArchiveReport, CutAge, describe, updated
 from kvstore.meta.members import all_items
+from kvstore.remote import archive_reports
+from kvstore.remote.archive_reports import location_of, report_ages
+from kvstore.remote.failure import CommandFailed
 from kvstore.testing import LocalCluster
 
 AGE, LIMIT = "kvstore_archive_cut_age_seconds", "kvstore_archive_cut_age_limit_seconds"

@@ -10,10 +10,10 @@ import pytest
 
 from kvstore.base.config import NodeConfig
 from kvstore.cli.diagnosis import observed
-from kvstore.cli.failure import CommandFailed
-from kvstore.cli.rest import Report, Rest
 from kvstore.client import Client
 from kvstore.node import Node
+from kvstore.remote.failure import CommandFailed
+from kvstore.remote.rest import Report, Rest
 from kvstore.storage.directory import DataDirectory
 from kvstore.testing.local_cluster import TEST_MAP_BYTES, FreePort
 from kvstore.testing.polling import until

@@ -15,9 +15,9 @@ import pytest
 from kvstore.api.http.connection import BoundedHandler, Connection
 from kvstore.base.config import Phase
 from kvstore.base.errors import Unavailable
-from kvstore.cli.rest import Rest
 from kvstore.client import Client
 from kvstore.client.credentials import Credentials
+from kvstore.remote.rest import Rest
 from kvstore.testing import LocalCluster
 from kvstore.testing.polling import until
 from kvstore.transport.certificates import make_ca, make_node

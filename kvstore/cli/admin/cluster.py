@@ -25,15 +25,15 @@ from kvstore.base.verdict import OUTAGES, is_replacing, reasons_of, titled
 from kvstore.cli.admin.placement import can_stop, drain, scatter, undrain
 from kvstore.cli.admin.removal import remove
 from kvstore.cli.cluster_status import ID_DIGITS, NodeView, ShardView, node_view, shard_views
-from kvstore.cli.failure import CommandFailed
 from kvstore.cli.keys.data import BYTES_HELP, KEY
 from kvstore.cli.reach import DOWN, Contact, Reached, reach_all
 from kvstore.cli.records import readable, typed
 from kvstore.cli.render import columns, note, print_answer, print_json, print_table, round_trip_text
-from kvstore.cli.rest import Rest
-from kvstore.cli.shard_routes import field_bytes
 from kvstore.cli.survey import Survey, survey
 from kvstore.cli.target import Target, kvctl_command, run, target_of, target_options
+from kvstore.remote.failure import CommandFailed
+from kvstore.remote.rest import Rest
+from kvstore.remote.shard_routes import field_bytes
 
 CHANGE_SECONDS = 70.0  # longer than the node's 60 s limit; a change may copy a whole shard
 MEMBERS_WIDE = (">HEARD", "ID")  # columns of `members` that a narrow terminal has no room for

@@ -9,10 +9,10 @@ import click
 from kvstore.base import documents
 from kvstore.base.limits import DEFRAG_SECONDS_MAX
 from kvstore.base.text import bytes_text
-from kvstore.cli import failure
-from kvstore.cli.failure import CommandFailed
 from kvstore.cli.render import print_json
 from kvstore.cli.target import Target, kvctl_command
+from kvstore.remote import failure
+from kvstore.remote.failure import CommandFailed
 
 
 @click.command(epilog="\b\nExamples:\n  kvctl defrag\n  kvctl defrag n2 n3")

@@ -19,11 +19,11 @@ from kvstore.base import documents
 from kvstore.base.limits import ETCD_REQUEST_BYTES_MAX, ETCD_TXN_OPERATIONS_MAX, MIB
 from kvstore.base.policy_document import ETCD_LIMITS, HISTORY_UNLIMITED, KIND_DEFAULTS
 from kvstore.base.text import bytes_text, duration_text
+from kvstore.cli.confirm import confirm
 from kvstore.cli.durations import parse_seconds
-from kvstore.cli.failure import CommandFailed
 from kvstore.cli.render import note, print_json, print_table, warn
 from kvstore.cli.target import Target, kvctl_command, run, target_of, target_options
-from kvstore.cli.threads import confirm
+from kvstore.remote.failure import CommandFailed
 
 CHANGE_SECONDS = 20.0
 _SIZE = re.compile(r"([0-9]{1,16}(?:\.[0-9]{1,9})?) ?(?:([KMGT])(I?))?B?", re.ASCII | re.IGNORECASE)

@@ -16,11 +16,11 @@ import msgspec
 
 from kvstore.base import documents
 from kvstore.base.text import bytes_text, duration_text
-from kvstore.cli import failure
-from kvstore.cli.failure import CommandFailed
 from kvstore.cli.render import note, print_json, print_table, warn
-from kvstore.cli.rest import Rest
 from kvstore.cli.target import NumberRange, Target, kvctl_command, run, target_of, target_options
+from kvstore.remote import failure
+from kvstore.remote.failure import CommandFailed
+from kvstore.remote.rest import Rest
 
 LOOK_SECONDS = 1.0
 CHANGE_SECONDS = 15.0

@@ -17,12 +17,12 @@ from kvstore.base.shards import loses_majority, uncovered
 from kvstore.base.versions import OLDEST, ClusterVersion, Feature
 from kvstore.cli.admin.placement import host_option, path_of
 from kvstore.cli.cluster_status import ID_DIGITS
-from kvstore.cli.failure import CommandFailed
+from kvstore.cli.confirm import confirm
 from kvstore.cli.render import print_answer
-from kvstore.cli.rest import Rest
-from kvstore.cli.shard_routes import field_bytes
 from kvstore.cli.target import Target, kvctl_command
-from kvstore.cli.threads import confirm
+from kvstore.remote.failure import CommandFailed
+from kvstore.remote.rest import Rest
+from kvstore.remote.shard_routes import field_bytes
 
 SURVEY_SECONDS = 70.0
 REMOVAL_SECONDS = 3_600.0  # the other copies of the node's replicas are read first

@@ -11,13 +11,13 @@ import click
 from kvstore.base import documents
 from kvstore.base.text import duration_text
 from kvstore.base.versions import SINCE, Feature
-from kvstore.cli import failure
-from kvstore.cli.backups.restore_scope import SAME_OFFSET_MS
 from kvstore.cli.durations import parse_seconds
-from kvstore.cli.failure import CommandFailed
 from kvstore.cli.render import print_json, warn
-from kvstore.cli.rest import Rest
 from kvstore.cli.target import Target, kvctl_command, run, target_of, target_options
+from kvstore.remote import failure
+from kvstore.remote.failure import CommandFailed
+from kvstore.remote.rest import Rest
+from kvstore.restore.scope import SAME_OFFSET_MS
 
 CORRECT_SECONDS = 45.0  # the node waits for the shards before and after the change
 

@@ -19,13 +19,13 @@ from kvstore.base import documents
 from kvstore.base.errors import KVError
 from kvstore.base.policy_document import Access, GrantEntry, check_credential_name
 from kvstore.base.text import counted
-from kvstore.cli import failure
 from kvstore.cli.durations import parse_seconds
-from kvstore.cli.failure import CommandFailed
 from kvstore.cli.records import readable
 from kvstore.cli.render import note, print_json, print_table, warn
-from kvstore.cli.shard_routes import field_bytes
 from kvstore.cli.target import Target, kvctl_command, target_options
+from kvstore.remote import failure
+from kvstore.remote.failure import CommandFailed
+from kvstore.remote.shard_routes import field_bytes
 
 CHANGE_SECONDS = 40.0  # longer than the node's own retries
 LOOK_SECONDS = 3.0  # for each look at what a change affects, which must neither hold it up nor fail it

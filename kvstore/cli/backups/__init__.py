@@ -1,4 +1,4 @@
-"""kvctl's commands that back up, restore and recover a cluster. kvstore/backup and kvstore/recovery have the formats.
+"""kvctl's commands that back up, restore, rewind and recover a cluster: their options, and what they print.
 
-Read first: backup, restore_run.
+The packages backup, archive, restore, rewind and recovery do the work.
 """

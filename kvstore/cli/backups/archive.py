@@ -5,10 +5,10 @@ from __future__ import annotations
 import click
 
 from kvstore.cli.backups.archive_follow import cut, follow
+from kvstore.cli.backups.archive_forget import forget
 from kvstore.cli.backups.archive_list import list_command
 from kvstore.cli.backups.archive_prune import prune
 from kvstore.cli.backups.archive_rekey import rekey
-from kvstore.cli.backups.archive_reports import forget
 from kvstore.cli.backups.archive_verify import verify_command
 
 

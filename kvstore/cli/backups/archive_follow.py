@@ -24,23 +24,23 @@ from kvstore.base.limits import MIB
 from kvstore.base.tasks import Tasks
 from kvstore.base.text import counted
 from kvstore.base.times import format_ms
-from kvstore.cli import failure
-from kvstore.cli.backups.archive_cluster import RestCluster
 from kvstore.cli.backups.archive_log import log_lines, logger
 from kvstore.cli.backups.archive_prune import Retention, parse_retention
-from kvstore.cli.backups.archive_reports import register, report_ages
-from kvstore.cli.backups.backup import RATE_MIB, note_restoring
-from kvstore.cli.backups.backup_scope import warn_of_ignored_keyspace
+from kvstore.cli.backups.backup import RATE_MIB, warn_of_ignored_keyspace
 from kvstore.cli.backups.storage_options import Storage, storage_options
 from kvstore.cli.backups.write_lock import writing
 from kvstore.cli.durations import parse_ttl
-from kvstore.cli.failure import CommandFailed
 from kvstore.cli.progress import ProgressLine
 from kvstore.cli.render import print_json, warn
-from kvstore.cli.rest import Rest
 from kvstore.cli.target import NumberRange, Target, kvctl_command
-from kvstore.cli.threads import in_daemon_thread
+from kvstore.remote import failure
+from kvstore.remote.archive_reports import register, report_ages
+from kvstore.remote.failure import CommandFailed
+from kvstore.remote.rest import Rest
+from kvstore.remote.rest_cluster import RestCluster
+from kvstore.restore.source import note_restoring
 from kvstore.system.core_dumps import disable_core_dumps
+from kvstore.system.threads import in_daemon_thread
 
 INTERVAL_SECONDS_MIN = 0.01
 INTERVAL_SECONDS_MAX = 86_400.0

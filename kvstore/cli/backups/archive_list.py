@@ -15,13 +15,13 @@ from kvstore.archive.histories import FIRST, histories_in
 from kvstore.archive.view import ArchiveView
 from kvstore.base.text import visible
 from kvstore.base.times import format_ms
-from kvstore.cli import failure
-from kvstore.cli.backups.restore_archive import parallel_for
 from kvstore.cli.backups.storage_options import Storage, history_option, storage_options
-from kvstore.cli.failure import CommandFailed
 from kvstore.cli.render import note, print_json, print_table
 from kvstore.cli.target import Target, kvctl_command
-from kvstore.cli.threads import in_daemon_thread
+from kvstore.remote import failure
+from kvstore.remote.failure import CommandFailed
+from kvstore.restore.archive_source import parallel_for
+from kvstore.system.threads import in_daemon_thread
 
 
 @dataclass(frozen=True, slots=True)

@@ -11,13 +11,13 @@ from kvstore.archive import retention
 from kvstore.archive.catalog import Archive, NoArchive
 from kvstore.base.text import counted, visible
 from kvstore.base.times import format_ms
-from kvstore.cli import failure
 from kvstore.cli.backups.storage_options import Storage, history_option, storage_options
 from kvstore.cli.durations import parse_seconds
-from kvstore.cli.failure import CommandFailed
 from kvstore.cli.render import note, print_json
 from kvstore.cli.target import Target, kvctl_command
-from kvstore.cli.threads import in_daemon_thread
+from kvstore.remote import failure
+from kvstore.remote.failure import CommandFailed
+from kvstore.system.threads import in_daemon_thread
 
 UNITLESS_SECONDS_MIN = 3_600  # other tools read a small number as days, or as a number of backups
 

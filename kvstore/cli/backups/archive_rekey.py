@@ -20,14 +20,14 @@ from kvstore.backup.frames import BackupDamaged
 from kvstore.backup.store import Backend, EncryptedStore, Store
 from kvstore.base.text import counted
 from kvstore.cli.backups.archive_verify import verify_histories
-from kvstore.cli.backups.backup import checked
 from kvstore.cli.backups.storage_options import Storage, storage_options
 from kvstore.cli.backups.write_lock import writing
-from kvstore.cli.failure import CommandFailed
 from kvstore.cli.progress import ProgressLine
 from kvstore.cli.render import print_json, warn
 from kvstore.cli.target import Target, kvctl_command
-from kvstore.cli.threads import in_daemon_thread
+from kvstore.remote.failure import CommandFailed
+from kvstore.restore.source import checked
+from kvstore.system.threads import in_daemon_thread
 
 
 @click.command("rekey", short_help="Encrypt an archive again with the first key.")

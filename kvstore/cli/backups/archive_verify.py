@@ -15,15 +15,15 @@ from kvstore.backup.encryption import KeyMismatch, WrongKey
 from kvstore.backup.frames import BackupDamaged
 from kvstore.backup.store import Store
 from kvstore.base.text import bytes_text, counted
-from kvstore.cli import failure
 from kvstore.cli.backups.backup import SHOWN_MAX
-from kvstore.cli.backups.restore_archive import parallel_for
-from kvstore.cli.backups.restore_cuts import stop_if_interrupted
 from kvstore.cli.backups.storage_options import Storage, history_option, storage_options
-from kvstore.cli.failure import CommandFailed
 from kvstore.cli.progress import ProgressLine
 from kvstore.cli.render import note, print_json
 from kvstore.cli.target import Target, kvctl_command
+from kvstore.remote import failure
+from kvstore.remote.failure import CommandFailed
+from kvstore.restore.archive_source import parallel_for
+from kvstore.restore.cuts import stop_if_interrupted
 
 NEW_KEYSPACE_SECONDS = 3.0
 

@@ -14,30 +14,29 @@ from typing import Any
 
 import click
 
-from kvstore.backup import manifest
 from kvstore.backup.archive import place_for
 from kvstore.backup.destination import Destination, DestinationRefused
 from kvstore.backup.files import open_backup
-from kvstore.backup.frames import BackupDamaged
 from kvstore.backup.manifest import Manifest
-from kvstore.backup.piece_files import Advance
 from kvstore.backup.run import BackupRun, Stuck
 from kvstore.backup.store import DirectoryStore, Store, StoreError
-from kvstore.backup.verify import verify
+from kvstore.base.ids import DEFAULT_KEYSPACE_NAME
 from kvstore.base.limits import MIB
 from kvstore.base.text import bytes_text, counted, visible
 from kvstore.base.times import format_ms
-from kvstore.cli import failure
-from kvstore.cli.backups.backup_scope import BackupScope, warn_of_ignored_keyspace
 from kvstore.cli.backups.storage_options import Storage, storage_options
 from kvstore.cli.backups.write_lock import writing
-from kvstore.cli.failure import CommandFailed
 from kvstore.cli.progress import ProgressLine
 from kvstore.cli.reach import reach_all
 from kvstore.cli.render import note, print_json, warn
-from kvstore.cli.rest import NotReached, Rest
 from kvstore.cli.target import NumberRange, Target, kvctl_command
-from kvstore.cli.threads import in_daemon_thread
+from kvstore.remote import failure
+from kvstore.remote.backup_scope import BackupScope
+from kvstore.remote.failure import CommandFailed
+from kvstore.remote.reporting import counting
+from kvstore.remote.rest import NotReached, Rest
+from kvstore.restore.source import checked, note_per_shard, note_restoring
+from kvstore.system.threads import in_daemon_thread
 
 RATE_MIB = 14.0  # higher rates raise client latency on a small cluster
 SHOWN_MAX = 20  # problems that are printed
@@ -149,6 +148,12 @@ async def take(
     _print_summary(target, path, finished, kept=reused, seconds=time.monotonic() - begun)
 
 
+def warn_of_ignored_keyspace(target: Target, only: tuple[str, ...]) -> None:
+    """--keyspace must not narrow a backup: scripts that set KVCTL_KEYSPACE rely on getting all keyspaces."""
+    if target.keyspace != DEFAULT_KEYSPACE_NAME and not only and not target.json:
+        note("--keyspace does not limit this command, which covers all keyspaces; use --only to select some")
+
+
 async def _resume(run: BackupRun, cluster: str, destination: Destination) -> set[str]:
     """Reuse the pieces of an interrupted run, and return their names."""
     now_ms = time.time_ns() // 1_000_000
@@ -213,7 +218,7 @@ async def verify_command(target: Target, path: str, storage: Storage) -> None:
     PATH is a backup directory, a .tar file or s3://BUCKET/PREFIX. No cluster is needed. Exits with 0 if the backup is
     valid; otherwise prints the problems and exits with 1.
     """
-    found, problems = checked(open_location(path, storage))
+    found, problems = checked(open_location(path, storage), ProgressLine)
     if target.json:
         print_json({"path": path, "sound": not problems, "problems": problems, **_summary(found)})
     else:
@@ -257,37 +262,6 @@ def note_policy(found: Manifest) -> None:
         note(f"includes {counted(credentials, 'credential')} and the limits of {counted(tenants, 'keyspace')}")
 
 
-def note_per_shard(found: Manifest) -> None:
-    if found.per_shard:
-        warn(f"consistent only per shard, not one moment: {', '.join(found.per_shard)}")
-
-
-def note_restoring(keyspaces: list[str]) -> None:
-    if keyspaces:
-        warn(f"copied during an unfinished restore, so keys may be missing: {', '.join(keyspaces[:20])}")
-
-
 def open_location(path: str, storage: Storage) -> Store:
     """For reading a tar file, a directory or a bucket. Raises StoreError."""
     return open_backup(Path(path), storage.keys) if os.path.isfile(path) else storage.open(path)
-
-
-def checked(store: Store) -> tuple[Manifest | None, list[str]]:
-    """Verify with a progress bar. Returns the manifest and the problems found."""
-    try:
-        known = manifest.read(store)
-    except BackupDamaged as error:
-        return None, [str(error)]
-    with ProgressLine("verifying", total_bytes=known.size) as progress:
-        return verify(store, advance=counting(progress), known=known)
-
-
-def counting(progress: ProgressLine) -> Advance:
-    position = 0
-
-    def advance(records: int, size: int) -> None:
-        nonlocal position
-        position += size
-        progress.advance(keys=records, position=position)
-
-    return advance

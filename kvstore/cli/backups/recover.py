@@ -18,16 +18,16 @@ import msgspec
 
 from kvstore.base.ids import recovered_id
 from kvstore.base.limits import MIB
-from kvstore.cli.failure import CommandFailed
+from kvstore.cli.confirm import confirm
 from kvstore.cli.render import note, print_json, warn
 from kvstore.cli.target import Target, kvctl_command
 from kvstore.cli.text_input import decode_text, read_bounded
-from kvstore.cli.threads import confirm
 from kvstore.recovery.carry_out import carry_out, check_plan
 from kvstore.recovery.findings import Finding, read_report, report_paths, time_text
 from kvstore.recovery.inspection import inspected_node
 from kvstore.recovery.plan import Fate, NoPlan, RecoveryPlan, ShardPlan, make_plan
 from kvstore.recovery.survey import FORMAT, NodeSurvey, NotUsable, StoppedNode, stopped_node, survey
+from kvstore.remote.failure import CommandFailed
 from kvstore.system.private_files import create_private
 
 WARNING = """\

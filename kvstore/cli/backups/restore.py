@@ -1,4 +1,4 @@
-"""`kvctl restore`: selects a backup or an archive's cuts, and reports the result. restore_run does the work."""
+"""`kvctl restore`: selects a backup or an archive's cuts, and reports the result. kvstore/restore does the work."""
 
 from __future__ import annotations
 
@@ -8,29 +8,31 @@ import shlex
 import time
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager, suppress
+from dataclasses import replace
 from datetime import datetime
 
 import click
 
 from kvstore.backup.files import holds_backup
 from kvstore.backup.store import StoreError
+from kvstore.base.policy_document import check_name
 from kvstore.base.text import counted
 from kvstore.base.times import to_ms
-from kvstore.cli import failure
-from kvstore.cli.backups.archive_reports import location_of
-from kvstore.cli.backups.backup import note_policy, open_location, policy_counts
-from kvstore.cli.backups.backup_scope import warn_of_ignored_keyspace
-from kvstore.cli.backups.restore_archive import archive_source, is_archive
-from kvstore.cli.backups.restore_run import RESUME_HINT, RestoreRun
-from kvstore.cli.backups.restore_scope import Selection
-from kvstore.cli.backups.restore_source import Source, backup_source
+from kvstore.cli.backups.backup import note_policy, open_location, policy_counts, warn_of_ignored_keyspace
 from kvstore.cli.backups.storage_options import Storage, history_option, storage_options
 from kvstore.cli.durations import parse_time
-from kvstore.cli.failure import CommandFailed
+from kvstore.cli.progress import ProgressLine
 from kvstore.cli.render import note, print_json, warn
-from kvstore.cli.rest import Rest
 from kvstore.cli.target import Target, kvctl_command
 from kvstore.etcd_snapshot.reader import valid_metas
+from kvstore.remote import failure
+from kvstore.remote.archive_reports import location_of
+from kvstore.remote.failure import CommandFailed
+from kvstore.remote.rest import Rest
+from kvstore.restore.archive_source import archive_source, is_archive
+from kvstore.restore.run import RESUME_HINT, RestoreRun
+from kvstore.restore.scope import Selection
+from kvstore.restore.source import Source, backup_source
 
 
 @click.command(
@@ -77,6 +79,11 @@ async def restore(
     """
     if with_settings and (only or new_name):
         raise click.UsageError("--settings affects the whole cluster, so it cannot be combined with --only or --as")
+    if new_name is not None:
+        try:
+            check_name(new_name, "keyspace")
+        except ValueError as error:
+            raise click.BadParameter(str(error), param_hint="--as") from None
     _refuse_etcd_snapshot(path)
     warn_of_ignored_keyspace(target, only)
     begun = time.monotonic()
@@ -86,14 +93,16 @@ async def restore(
         if is_archive(path) and not holds_backup(store):
             time_ms = None if at is None else to_ms(at)
             source = stack.enter_context(
-                archive_source(path, store, storage.open_history(path, history), time_ms, selection)
+                archive_source(path, store, storage.open_history(path, history), time_ms, selection, ProgressLine)
             )
         elif at is not None or history is not None:
             raise click.UsageError(f"{'--at' if at else '--history'} needs an archive, and there is none at {path}")
         else:
-            source = backup_source(path, store, selection, quiet=target.json)
+            source = backup_source(path, store, selection, ProgressLine, quiet=target.json)
         async with target.rest(seconds=30.0) as rest, rest.session() as session:
-            run = RestoreRun(target, rest, session, source)
+            run = RestoreRun(
+                rest, session, source, client_of=lambda name: replace(target, keyspace=name).client(), show=ProgressLine
+            )
             await run.check()
             with _resumable(source, quiet=target.json):
                 skipped = await run.write(with_settings=with_settings)

@@ -1,4 +1,4 @@
-"""`kvctl rewind`: the preview, the confirmation and the result. Read rewind_plan.py first.
+"""`kvctl rewind`: the preview, the confirmation and the result. kvstore/rewind does the work.
 
 Invariant: nothing is written before the absolute time has been printed, so that any run can be repeated.
 Invariant: the exit code is 1 only if nothing was written.
@@ -20,19 +20,20 @@ from kvstore.base import documents
 from kvstore.base.errors import KVError, QuotaExceeded
 from kvstore.base.text import bytes_text, counted, duration_text
 from kvstore.base.times import format_ms, to_ms
-from kvstore.cli import failure
-from kvstore.cli.backups.rewind_past import Past, from_archive, from_history, keeping_history
-from kvstore.cli.backups.rewind_plan import ACTIONS, SKIPS, RewindPlan, Selection, present_states
-from kvstore.cli.backups.rewind_run import Rewind
 from kvstore.cli.backups.storage_options import Storage, history_option, storage_options
+from kvstore.cli.confirm import confirm
 from kvstore.cli.durations import parse_time
-from kvstore.cli.failure import CommandFailed
 from kvstore.cli.keys.data import check_range, range_options
 from kvstore.cli.progress import ProgressLine
 from kvstore.cli.records import field, readable, shortened
 from kvstore.cli.render import note, print_json, warn
 from kvstore.cli.target import Target, kvctl_command
-from kvstore.cli.threads import confirm, in_daemon_thread
+from kvstore.remote import failure
+from kvstore.remote.failure import CommandFailed
+from kvstore.rewind.past import Past, from_archive, from_history, keeping_history
+from kvstore.rewind.plan import ACTIONS, SKIPS, RewindPlan, Selection, present_states
+from kvstore.rewind.run import Rewind
+from kvstore.system.threads import in_daemon_thread
 
 if TYPE_CHECKING:
     from kvstore.client import Client

@@ -16,8 +16,8 @@ from kvstore.backup.encryption import InvalidKeyFile, KeyMismatch, Keys
 from kvstore.backup.frames import BackupDamaged
 from kvstore.backup.location import open_store
 from kvstore.backup.store import Backend, EncryptedStore, Store
-from kvstore.cli import failure
-from kvstore.cli.failure import CommandFailed
+from kvstore.remote import failure
+from kvstore.remote.failure import CommandFailed
 
 
 def _load_keys(_context: click.Context, _parameter: click.Parameter, path: str | None) -> Keys | None:

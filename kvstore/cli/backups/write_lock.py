@@ -19,11 +19,11 @@ from dataclasses import replace
 from kvstore.backup.store import Backend, Lockable, StoreError
 from kvstore.base import documents
 from kvstore.base.errors import KVError
-from kvstore.cli.failure import CommandFailed
-from kvstore.cli.rest import Rest
+from kvstore.base.ids import LOCK_KEYSPACE
 from kvstore.cli.target import Target
+from kvstore.remote.failure import CommandFailed
+from kvstore.remote.rest import Rest
 
-LOCK_KEYSPACE = "kvstore-bucket-locks"
 LOCK_SECONDS = 30.0  # how long a killed writer keeps its lock
 WAIT_SECONDS = 45.0  # outlasts that
 MARGIN_SECONDS = 10.0  # of the lock must be left for a request to arrive in

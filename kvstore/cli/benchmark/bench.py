@@ -19,7 +19,6 @@ import click
 
 from kvstore.base.errors import KVError
 from kvstore.base.limits import VALUE_BYTES_MAX
-from kvstore.cli import failure
 from kvstore.cli.benchmark.generator import TICK_SECONDS, Generator, Setup, first_error
 from kvstore.cli.benchmark.histogram import Histogram
 from kvstore.cli.benchmark.load import Tally
@@ -28,6 +27,7 @@ from kvstore.cli.benchmark.workloads import KEY_PREFIX, KIND_NAMES, WORKLOADS, k
 from kvstore.cli.progress import ProgressLine
 from kvstore.cli.render import error_console, note, print_json, print_table
 from kvstore.cli.target import NumberRange, Target, kvctl_command
+from kvstore.remote import failure
 
 if TYPE_CHECKING:
     from kvstore.client import Client

@@ -16,12 +16,12 @@ from collections.abc import AsyncIterator
 from typing import Any, cast
 
 from kvstore.base.errors import KVError
-from kvstore.cli import failure
 from kvstore.cli.benchmark.generator import Generator, Setup, first_error
 from kvstore.cli.benchmark.load import Tally
-from kvstore.cli.failure import CommandFailed
 from kvstore.cli.target import OPERATION_SECONDS, Target, new_command_loop
-from kvstore.cli.threads import in_daemon_thread
+from kvstore.remote import failure
+from kvstore.remote.failure import CommandFailed
+from kvstore.system.threads import in_daemon_thread
 
 LENGTH_BYTES = 4
 STOP_GRACE_SECONDS = 5.0  # beyond an operation's timeout; then a child is killed

@@ -16,11 +16,11 @@ from urllib.parse import quote
 
 import click
 
-from kvstore.cli import failure
 from kvstore.cli.durations import parse_seconds, parse_ttl
-from kvstore.cli.failure import CommandFailed
 from kvstore.cli.keys.data import KEY
 from kvstore.cli.target import Target, kvctl_command, stop
+from kvstore.remote import failure
+from kvstore.remote.failure import CommandFailed
 
 if TYPE_CHECKING:
     from kvstore.cli.coordination.job import GuardedJob, PlainJob

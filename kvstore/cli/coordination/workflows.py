@@ -10,14 +10,14 @@ import click
 import msgspec
 
 from kvstore.base.errors import Invalid, KVError
-from kvstore.cli import failure
 from kvstore.cli.coordination.workflows_bulk import Action, Selection, change_runs
 from kvstore.cli.coordination.workflows_text import print_run, print_runs
 from kvstore.cli.durations import parse_delay
-from kvstore.cli.failure import CommandFailed
 from kvstore.cli.records import print_value
 from kvstore.cli.render import note, print_json, warn
 from kvstore.cli.target import Target, kvctl_command
+from kvstore.remote import failure
+from kvstore.remote.failure import CommandFailed
 from kvstore.runs import control, json_numbers, queries, store, views
 from kvstore.runs.errors import RunConflict, RunNotFound, UnreadableRecord
 from kvstore.runs.records import FINISHED, STATUSES

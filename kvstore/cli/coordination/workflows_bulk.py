@@ -16,11 +16,11 @@ import click
 
 from kvstore.base.errors import Code, KVError
 from kvstore.base.text import counted, visible
-from kvstore.cli import failure
+from kvstore.cli.confirm import confirm
 from kvstore.cli.records import readable
 from kvstore.cli.render import note, print_json, print_table
 from kvstore.cli.target import Target
-from kvstore.cli.threads import confirm
+from kvstore.remote import failure
 from kvstore.runs import queries
 from kvstore.runs.errors import RunNotFound
 from kvstore.runs.records import Run

@@ -17,13 +17,13 @@ import click
 from msgspec.structs import asdict, replace
 
 from kvstore.base.text import visible
-from kvstore.cli import failure
 from kvstore.cli.deploy.contents import AWS_CREDENTIALS, ENCRYPTION_KEY
 from kvstore.cli.deploy.description import ARCHIVE, CLIENT_FILE, PROMETHEUS, Archive, Bundle, Host, ip_of
 from kvstore.cli.deploy.directory import BundleDirectory, Update
-from kvstore.cli.failure import CommandFailed
 from kvstore.cli.render import note, print_json, warn
 from kvstore.cli.target import Target, kvctl_command
+from kvstore.remote import failure
+from kvstore.remote.failure import CommandFailed
 from kvstore.transport.certificates import LEAF_DAYS
 
 RENEW_WITHIN = timedelta(days=30)

@@ -18,14 +18,15 @@ from cryptography import x509
 from cryptography.hazmat.primitives.serialization import Encoding
 
 from kvstore.base import documents
+from kvstore.base.ids import LOCK_KEYSPACE
 from kvstore.base.trust import Trust
-from kvstore.cli.backups.archive_reports import location_of
-from kvstore.cli.backups.write_lock import LOCK_KEYSPACE, create_lock_keyspace
+from kvstore.cli.backups.write_lock import create_lock_keyspace
 from kvstore.cli.deploy.description import HostRecord
 from kvstore.cli.deploy.host_folder import INSTALLED, trust_in
-from kvstore.cli.failure import CommandFailed
-from kvstore.cli.rest import Rest, describe, read_answer
 from kvstore.client.credentials import Credentials
+from kvstore.remote.archive_reports import location_of
+from kvstore.remote.failure import CommandFailed
+from kvstore.remote.rest import Rest, describe, read_answer
 
 T = TypeVar("T")
 

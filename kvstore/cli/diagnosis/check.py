@@ -14,11 +14,11 @@ from kvstore.base.ids import META_SHARD
 from kvstore.base.limits import SNAPSHOT_SECONDS_MAX
 from kvstore.base.tasks import Tasks
 from kvstore.base.text import counted
-from kvstore.cli import failure
-from kvstore.cli.failure import CommandFailed
 from kvstore.cli.render import print_json
-from kvstore.cli.rest import Rest
 from kvstore.cli.target import Target, kvctl_command
+from kvstore.remote import failure
+from kvstore.remote.failure import CommandFailed
+from kvstore.remote.rest import Rest
 
 CHECK_SECONDS = 6 * SNAPSHOT_SECONDS_MAX + 90.0  # longer than the server's limit for one shard
 ROUNDS_MAX = 3  # over the shards that have appeared since the last round

@@ -19,7 +19,6 @@ import click
 
 from kvstore.base.documents.verdict import Verdict, VerdictState
 from kvstore.base.text import counted
-from kvstore.cli import failure
 from kvstore.cli.diagnosis import (
     doctor_availability,
     doctor_backups,
@@ -35,6 +34,7 @@ from kvstore.cli.diagnosis import (
 from kvstore.cli.diagnosis.evidence import BAD, REMARK, WARNING, Evidence, Finding, Skipped, gather
 from kvstore.cli.render import print_json
 from kvstore.cli.target import Target, kvctl_command
+from kvstore.remote import failure
 
 MARKS = {BAD: ("✗", "red"), WARNING: ("!", "yellow"), REMARK: ("·", "blue")}
 

@@ -17,8 +17,8 @@ from kvstore.cli.diagnosis.evidence import (
     shards_named,
 )
 from kvstore.cli.records import typed
-from kvstore.cli.shard_routes import field_bytes
 from kvstore.recovery.findings import listing
+from kvstore.remote.shard_routes import field_bytes
 
 
 def disk_space(evidence: Evidence) -> Iterator[Finding]:

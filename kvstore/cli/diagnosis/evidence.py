@@ -16,18 +16,17 @@ from typing import TypeVar
 from kvstore.api.dashboard.standing import Trouble, troubles
 from kvstore.base import documents
 from kvstore.base.errors import KVError
-from kvstore.base.ids import DEFAULT_KEYSPACE_NAME, META_SHARD
+from kvstore.base.ids import DEFAULT_KEYSPACE_NAME, LOCK_KEYSPACE, META_SHARD
 from kvstore.base.text import counted
 from kvstore.base.verdict import shards_text
 from kvstore.base.versions import SINCE, Feature, order
-from kvstore.cli.backups.write_lock import LOCK_KEYSPACE
 from kvstore.cli.diagnosis.observed import Observed, ShardSeen, look
-from kvstore.cli.failure import CommandFailed
 from kvstore.cli.reach import Reached
-from kvstore.cli.rest import NotReached, Rest
-from kvstore.cli.shard_routes import field_bytes
 from kvstore.cli.target import Target
 from kvstore.recovery.findings import listing
+from kvstore.remote.failure import CommandFailed
+from kvstore.remote.rest import NotReached, Rest
+from kvstore.remote.shard_routes import field_bytes
 from kvstore.runs.backlog import QUEUES_MAX, Backlog, survey
 from kvstore.runs.keys import ROOT
 

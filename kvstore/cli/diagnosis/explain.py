@@ -20,15 +20,16 @@ from kvstore.api.dashboard.snapshot import quantile_ms
 from kvstore.api.dashboard.standing import TROUBLES
 from kvstore.base.errors import NotFound
 from kvstore.base.text import bytes_text
-from kvstore.cli import failure, records
+from kvstore.cli import records
 from kvstore.cli.diagnosis.observed import Observed, ShardSeen, look
-from kvstore.cli.failure import CommandFailed
 from kvstore.cli.keys.data import BYTES_HELP, KEY
 from kvstore.cli.reach import Reached, direct_url
 from kvstore.cli.render import note, print_json
-from kvstore.cli.rest import NotReached, Rest
-from kvstore.cli.shard_routes import field_bytes
 from kvstore.cli.target import Target, kvctl_command
+from kvstore.remote import failure
+from kvstore.remote.failure import CommandFailed
+from kvstore.remote.rest import NotReached, Rest
+from kvstore.remote.shard_routes import field_bytes
 
 ROUNDS = 7  # samples per measurement; the median is reported
 _BUCKET = re.compile(r'^(kvstore_\w+)_bucket\{le="([^"]+)"\} (\S+)$', re.MULTILINE)

@@ -21,9 +21,9 @@ from kvstore.base.documents.verdict import Verdict
 from kvstore.base.shards import uncovered
 from kvstore.base.tasks import Tasks
 from kvstore.base.verdict import reasons_of, titled
-from kvstore.cli.failure import CommandFailed, from_problem
-from kvstore.cli.rest import CONNECT_SECONDS, Report, Rest, bad_response, document_of, is_unavailable
 from kvstore.cli.survey import Survey, survey
+from kvstore.remote.failure import CommandFailed, from_problem
+from kvstore.remote.rest import CONNECT_SECONDS, Report, Rest, bad_response, document_of, is_unavailable
 
 SILENT_SECONDS = 5.0  # status updates arrive every second
 ATTEMPTS_MAX = 3  # rounds over the endpoints for a single status

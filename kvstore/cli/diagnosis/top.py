@@ -23,8 +23,8 @@ from kvstore.cli.diagnosis.doctor import MARKS, diagnose
 from kvstore.cli.diagnosis.evidence import BAD, WARNING, Evidence, gaps
 from kvstore.cli.diagnosis.observed import Observed, ShardSeen, look, watch
 from kvstore.cli.render import WIDE, print_json
-from kvstore.cli.rest import Report
 from kvstore.cli.target import Target, kvctl_command
+from kvstore.remote.rest import Report
 
 if TYPE_CHECKING:
     from rich.console import RenderableType

@@ -19,14 +19,14 @@ import click
 from kvstore.base.errors import Conflict, FenceLost, KVError
 from kvstore.base.limits import REQUEST_BYTES_MAX
 from kvstore.base.text import counted
-from kvstore.cli import failure
+from kvstore.cli.confirm import confirm
 from kvstore.cli.durations import parse_time, parse_ttl
-from kvstore.cli.failure import CommandFailed
 from kvstore.cli.records import AS_BASE64, field, print_value, readable, record, shortened, typed
 from kvstore.cli.render import columns, note, print_json, print_table, warn
 from kvstore.cli.target import Target, kvctl_command, stop, target_of
-from kvstore.cli.threads import confirm
 from kvstore.operations import Found, Item, Mismatch
+from kvstore.remote import failure
+from kvstore.remote.failure import CommandFailed
 
 if TYPE_CHECKING:
     from kvstore.operations.batches import Fence

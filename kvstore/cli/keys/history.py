@@ -9,7 +9,6 @@ import click
 
 from kvstore.base.errors import KVError
 from kvstore.base.times import format_ms
-from kvstore.cli import failure
 from kvstore.cli.durations import parse_time
 from kvstore.cli.keys.data import BYTES_HELP, KEY, TIME_HELP, check_range, range_options
 from kvstore.cli.records import field, readable, record, shortened
@@ -17,6 +16,7 @@ from kvstore.cli.render import columns, note, print_json, print_table
 from kvstore.cli.target import Target, kvctl_command
 from kvstore.operations import Change
 from kvstore.operations.past import TimedChange
+from kvstore.remote import failure
 
 
 @click.command(

@@ -11,12 +11,12 @@ from datetime import datetime
 import click
 
 from kvstore.base.errors import KVError
-from kvstore.cli import failure
 from kvstore.cli.keys.data import BYTES_HELP, KEY, TIME_HELP, at_option
 from kvstore.cli.records import field, readable, record, typed
 from kvstore.cli.render import note, print_json
 from kvstore.cli.target import Target, kvctl_command
 from kvstore.operations.folders import Folder
+from kvstore.remote import failure
 
 
 @click.command(

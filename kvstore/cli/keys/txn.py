@@ -15,14 +15,14 @@ from kvstore.base.errors import Invalid, TooLarge
 from kvstore.base.limits import KIB, REQUEST_BYTES_MAX, Limits
 from kvstore.base.long_work import finish
 from kvstore.base.text import counted
-from kvstore.cli import failure
-from kvstore.cli.failure import CommandFailed
 from kvstore.cli.keys.data import fence_option
 from kvstore.cli.records import readable
 from kvstore.cli.render import print_json
 from kvstore.cli.target import Target, kvctl_command
 from kvstore.cli.text_input import decode_text
 from kvstore.operations.batches import Fence, fenced, unfenced
+from kvstore.remote import failure
+from kvstore.remote.failure import CommandFailed
 
 
 @click.command(

@@ -18,12 +18,12 @@ import click
 
 from kvstore.base.errors import Compacted, Invalid, KVError
 from kvstore.base.text import counted
-from kvstore.cli import failure
-from kvstore.cli.failure import CommandFailed
 from kvstore.cli.keys.data import BYTES_HELP, KEY, check_range, range_options
 from kvstore.cli.records import field, readable, record
 from kvstore.cli.render import note, to_json
 from kvstore.cli.target import Target, kvctl_command
+from kvstore.remote import failure
+from kvstore.remote.failure import CommandFailed
 
 if TYPE_CHECKING:
     from kvstore.client import Event, Watch

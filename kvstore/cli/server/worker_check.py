@@ -8,9 +8,9 @@ import click
 
 from kvstore.base.errors import KVError
 from kvstore.base.text import counted, visible
-from kvstore.cli import failure
 from kvstore.cli.render import print_json, warn
 from kvstore.client import Client
+from kvstore.remote import failure
 from kvstore.workflows import RunProblem, Worker
 
 _VERDICTS = {

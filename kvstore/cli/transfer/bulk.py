@@ -27,19 +27,19 @@ from kvstore.base import documents
 from kvstore.base.errors import KVError, Overloaded, TooLarge
 from kvstore.base.limits import KEY_BYTES_MAX, KIB, LONG_KEY_BYTES_MAX
 from kvstore.base.text import counted
-from kvstore.cli import failure
-from kvstore.cli.failure import CommandFailed
 from kvstore.cli.keys.data import TIME_HELP, at_option, check_range, range_options
 from kvstore.cli.progress import ProgressLine
 from kvstore.cli.records import EXPORT_FAILED, BadLine, encode_line, readable
 from kvstore.cli.render import note, print_json, warn, without_controls
 from kvstore.cli.target import OPERATION_SECONDS, Target, kvctl_command
 from kvstore.cli.text_input import TextInput, UnreadableInput
-from kvstore.cli.threads import in_daemon_thread
 from kvstore.cli.transfer.etcd_options import EtcdOptions, etcd_options
 from kvstore.cli.transfer.import_formats import FORMATS, ImportOptions, RecordParser
 from kvstore.cli.transfer.output_file import is_stdout, open_in_place, writing
 from kvstore.operations import Item
+from kvstore.remote import failure
+from kvstore.remote.failure import CommandFailed
+from kvstore.system.threads import in_daemon_thread
 
 if TYPE_CHECKING:
     from kvstore.client import Client

@@ -28,16 +28,16 @@ from kvstore.base.limits import (
     REVISION_RESTORED_MAX,
 )
 from kvstore.base.text import counted
-from kvstore.cli.failure import CommandFailed, describe_os_error
 from kvstore.cli.progress import ProgressLine
 from kvstore.cli.records import readable
 from kvstore.cli.render import note, warn
 from kvstore.cli.text_input import TextInput, UnreadableInput
-from kvstore.cli.threads import in_daemon_thread
 from kvstore.cli.transfer.etcd_source import Header, Page, SourceKey
 from kvstore.etcd_snapshot.contents import ROLES_BUCKET, USERS_BUCKET, Contents
 from kvstore.etcd_snapshot.reader import BadSnapshot, Database, valid_metas
 from kvstore.operations.leases import LEASE_KEYS_MAX, LEASE_TTL_MS_MAX, SHARD_LEASES_MAX
+from kvstore.remote.failure import CommandFailed, describe_os_error
+from kvstore.system.threads import in_daemon_thread
 
 SORT_BYTES = 64 * MIB
 PAGE_BYTES = 4 * MIB  # of keys and values; one page is sent while the next is read

@@ -23,13 +23,9 @@ from kvstore.base.ids import DEFAULT_KEYSPACE_NAME
 from kvstore.base.limits import ETCD_REQUEST_BYTES_DEFAULT, KIB, LONG_KEY_BYTES_MAX
 from kvstore.base.text import counted
 from kvstore.base.versions import Feature
-from kvstore.cli import failure
-from kvstore.cli.backups.restore_upload import Uploader
-from kvstore.cli.failure import CommandFailed
 from kvstore.cli.progress import ProgressLine
 from kvstore.cli.records import readable
 from kvstore.cli.render import print_json, warn
-from kvstore.cli.shard_routes import field_bytes
 from kvstore.cli.target import Target
 from kvstore.cli.transfer.etcd_file import FileSource
 from kvstore.cli.transfer.etcd_options import EtcdOptions
@@ -38,6 +34,10 @@ from kvstore.client.keys import range_of
 from kvstore.operations import Item
 from kvstore.operations.imports import Action, ImportStep
 from kvstore.operations.leases import LEASE_PAGE_MAX
+from kvstore.remote import failure
+from kvstore.remote.failure import CommandFailed
+from kvstore.remote.shard_routes import field_bytes
+from kvstore.restore.upload import Uploader
 
 ETCD_KEYSPACE = "etcd"  # as for --etcd-listen
 BATCH_BYTES = 256 * KIB  # a node applies a batch without yielding; this takes it about a millisecond

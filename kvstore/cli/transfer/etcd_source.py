@@ -16,11 +16,11 @@ import aiohttp
 import msgspec
 
 from kvstore.base.limits import MIB
-from kvstore.cli.failure import CommandFailed
 from kvstore.cli.transfer.etcd_options import EtcdOptions
 from kvstore.client.network.tcp import ClosingConnector
 from kvstore.operations.imports import LeaseId
 from kvstore.operations.leases import LEASE_TTL_MS_MAX
+from kvstore.remote.failure import CommandFailed
 
 T = TypeVar("T")
 _Counter = Annotated[int, msgspec.Meta(ge=0, le=(1 << 63) - 1)]

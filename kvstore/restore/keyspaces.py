@@ -10,9 +10,9 @@ import msgspec
 from kvstore.backup.manifest import Keyspace, Manifest
 from kvstore.base import documents
 from kvstore.base.errors import KeyspaceSuspended
-from kvstore.cli.failure import CommandFailed
-from kvstore.cli.render import note
-from kvstore.cli.rest import Rest
+from kvstore.remote.failure import CommandFailed
+from kvstore.remote.reporting import note
+from kvstore.remote.rest import Rest
 
 Rows = Mapping[str, documents.Keyspace]  # by name
 

@@ -16,11 +16,11 @@ from kvstore.backup.fetch import PieceRequest
 from kvstore.backup.frames import Frame
 from kvstore.base import documents
 from kvstore.base.errors import NotFound
+from kvstore.base.ids import LOCK_KEYSPACE
 from kvstore.base.policy_document import PolicyDocument
 from kvstore.base.versions import OLDEST
-from kvstore.cli.backups.shard_reader import ShardReader, as_kv_errors
-from kvstore.cli.backups.write_lock import LOCK_KEYSPACE
-from kvstore.cli.rest import Rest
+from kvstore.remote.rest import Rest
+from kvstore.remote.shard_reader import ShardReader, as_kv_errors
 
 
 class RestCluster:

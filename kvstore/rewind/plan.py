@@ -19,8 +19,8 @@ import msgspec
 from kvstore.backup.scratch import Scratch
 from kvstore.base.errors import LeaseNotFound
 from kvstore.base.limits import MIB
-from kvstore.cli.backups.overload import patiently
-from kvstore.cli.progress import ProgressLine
+from kvstore.remote.overload import patiently
+from kvstore.remote.reporting import Progress
 from kvstore.runs.keys import ROOT as WORKFLOWS
 
 if TYPE_CHECKING:
@@ -143,7 +143,7 @@ class RewindPlan:
     def writes(self) -> int:
         return sum(self.counts[action] for action in ACTIONS)
 
-    async def compare(self, past: AsyncIterator[State], present: AsyncIterator[State], progress: ProgressLine) -> None:
+    async def compare(self, past: AsyncIterator[State], present: AsyncIterator[State], progress: Progress) -> None:
         """Both iterators are in key order."""
         then, now = await anext(past, None), await anext(present, None)
         compared = 0

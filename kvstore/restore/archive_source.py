@@ -1,4 +1,4 @@
-"""Presents an archive at one time to `kvctl restore`, as the full backup that it is equivalent to.
+"""Presents an archive at one time to a restore, as the full backup that it is equivalent to.
 
 Invariant: a keyspace's origin depends only on its cut, so a rerun recognizes it even after a new base was merged.
 Invariant: the chain and the increments of at most one keyspace are in memory or in temporary files.
@@ -26,14 +26,15 @@ from kvstore.backup.frames import BackupDamaged, LeaseGrant
 from kvstore.backup.manifest import Keyspace, Manifest
 from kvstore.backup.piece import PieceInfo
 from kvstore.backup.piece_files import PARALLEL, Advance
-from kvstore.backup.restore import KeyspaceSource
 from kvstore.backup.scratch import ScratchFailed
 from kvstore.backup.store import Store
 from kvstore.base.policy_document import PolicyDocument
 from kvstore.base.times import format_ms
-from kvstore.cli import failure
-from kvstore.cli.backups.backup import counting
-from kvstore.cli.backups.restore_cuts import (
+from kvstore.meta.desired_state import FACTOR_PREFIX
+from kvstore.remote import failure
+from kvstore.remote.failure import CommandFailed
+from kvstore.remote.reporting import ShowProgress, counting, warn
+from kvstore.restore.cuts import (
     Chosen,
     check_newest,
     choose_cuts,
@@ -46,12 +47,9 @@ from kvstore.cli.backups.restore_cuts import (
     warn_of_unknown_keyspaces,
     warn_of_unseen_deletions,
 )
-from kvstore.cli.backups.restore_scope import Selection
-from kvstore.cli.backups.restore_source import Source, partly_restored
-from kvstore.cli.failure import CommandFailed
-from kvstore.cli.progress import ProgressLine
-from kvstore.cli.render import warn
-from kvstore.meta.desired_state import FACTOR_PREFIX
+from kvstore.restore.records import KeyspaceSource
+from kvstore.restore.scope import Selection
+from kvstore.restore.source import Source, partly_restored
 
 
 def is_archive(url: str) -> bool:
@@ -69,7 +67,7 @@ def parallel_for(url: str) -> int:
 
 @contextmanager
 def archive_source(
-    url: str, location: Store, store: Store, time_ms: int | None, selection: Selection
+    url: str, location: Store, store: Store, time_ms: int | None, selection: Selection, show: ShowProgress
 ) -> Iterator[Source]:
     """`store` is a history of `location`. Raises CommandFailed, BackupDamaged and the store's errors."""
     archive = ArchiveView(store, parallel_for(url))
@@ -106,7 +104,7 @@ def archive_source(
     incomplete = partly_restored(restoring, "restore a time before that restore began")
     try:
         yield Source(
-            replace(manifest, pieces=_verified(archive, chosen, contents)),
+            replace(manifest, pieces=_verified(archive, chosen, contents, show)),
             keyspaces,
             cuts,
             at=format_ms(at_ms),
@@ -231,10 +229,12 @@ class _Merged:
         )
 
 
-def _verified(archive: ArchiveView, chosen: list[Chosen], contents: list[_Merged]) -> tuple[PieceInfo, ...]:
+def _verified(
+    archive: ArchiveView, chosen: list[Chosen], contents: list[_Merged], show: ShowProgress
+) -> tuple[PieceInfo, ...]:
     """The first keyspace is verified last, so that it is still loaded when it is written."""
     totals = []
-    with ProgressLine("verifying", total_bytes=sum(one.size for one in chosen)) as progress:
+    with show("verifying", total_bytes=sum(one.size for one in chosen)) as progress:
         count = counting(progress)
 
         def advance(records: int, size: int) -> None:

@@ -19,28 +19,19 @@ from kvstore.backup import manifest
 from kvstore.backup.piece import PieceInfo
 from kvstore.base import documents
 from kvstore.base.errors import Unavailable
-from kvstore.base.ids import DEFAULT_KEYSPACE_NAME
+from kvstore.base.ids import LOCK_KEYSPACE
 from kvstore.base.policy_document import PolicyDocument
 from kvstore.base.versions import OLDEST, ClusterVersion, Feature
-from kvstore.cli import failure
-from kvstore.cli.backups.shard_reader import ShardReader, as_kv_errors
-from kvstore.cli.backups.write_lock import LOCK_KEYSPACE
-from kvstore.cli.cluster_version import needs_upgrade
-from kvstore.cli.failure import CommandFailed
-from kvstore.cli.render import note
-from kvstore.cli.rest import Rest
-from kvstore.cli.target import Target
 from kvstore.meta.desired_state import FACTOR_PREFIX
+from kvstore.remote import failure
+from kvstore.remote.cluster_version import needs_upgrade
+from kvstore.remote.failure import CommandFailed
+from kvstore.remote.rest import Rest
+from kvstore.remote.shard_reader import ShardReader, as_kv_errors
 
 PATIENCE_SECONDS = 15.0  # for taking a snapshot
 PAUSE_SECONDS = 0.3
 _TEMPORARY = ("UNREACHABLE", "UNAVAILABLE", "OVERLOADED", "TIMEOUT")
-
-
-def warn_of_ignored_keyspace(target: Target, only: tuple[str, ...]) -> None:
-    """--keyspace must not narrow a backup: scripts that set KVCTL_KEYSPACE rely on getting all keyspaces."""
-    if target.keyspace != DEFAULT_KEYSPACE_NAME and not only and not target.json:
-        note("--keyspace does not limit this command, which covers all keyspaces; use --only to select some")
 
 
 class BackupScope(ShardReader):

@@ -15,9 +15,9 @@ from typing import TYPE_CHECKING
 
 from kvstore.base.errors import Conflict, KVError, LeaseNotFound, TooLarge
 from kvstore.base.limits import TTL_MS_MAX
-from kvstore.cli.backups.overload import patiently
-from kvstore.cli.backups.rewind_plan import ACTIONS, BLOCK_ROWS, RewindPlan, Write
-from kvstore.cli.progress import ProgressLine
+from kvstore.remote.overload import patiently
+from kvstore.remote.reporting import Progress
+from kvstore.rewind.plan import ACTIONS, BLOCK_ROWS, RewindPlan, Write
 
 if TYPE_CHECKING:
     from kvstore.client import Client
@@ -38,7 +38,7 @@ class Rewind:
     def written(self) -> int:
         return sum(self.counts[action] for action in ACTIONS)
 
-    async def run(self, plan: RewindPlan, progress: ProgressLine) -> None:
+    async def run(self, plan: RewindPlan, progress: Progress) -> None:
         """Raises KVError, with an unknown outcome if that of any write is unknown."""
         for block in chain(plan.puts.blocks(), plan.deletes.blocks()):
             for first in range(0, len(block), self._step):

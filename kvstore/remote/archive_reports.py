@@ -1,4 +1,4 @@
-"""Reports a follower's progress to the cluster, which monitors it, and `kvctl archive forget`, which ends that.
+"""Reports a follower's progress to the cluster, which monitors it.
 
 Invariant: a failed report never stops the follower.
 """
@@ -6,6 +6,7 @@ Invariant: a failed report never stops the follower.
 from __future__ import annotations
 
 import asyncio
+import logging
 import os
 import string
 from collections.abc import Callable, Container, Mapping
@@ -13,17 +14,14 @@ from contextlib import suppress
 from typing import Any
 from urllib.parse import quote
 
-import click
-
 from kvstore.archive.follower import Standing
 from kvstore.base import documents
-from kvstore.cli.backups.archive_log import logger
-from kvstore.cli.backups.write_lock import LOCK_KEYSPACE
-from kvstore.cli.failure import CommandFailed
-from kvstore.cli.render import print_json
-from kvstore.cli.rest import Rest
-from kvstore.cli.target import Target, kvctl_command
+from kvstore.base.ids import LOCK_KEYSPACE
 from kvstore.meta.archives import LOCATION_CHARS_MAX, PROBLEM_CHARS_MAX, SECONDS_MAX
+from kvstore.remote.failure import CommandFailed
+from kvstore.remote.rest import Rest
+
+logger = logging.getLogger("kvstore.archive")
 
 FIRST_REPORT_SECONDS = 1.0  # and between attempts until the follower has listed the keyspaces
 REPORT_SECONDS = 10.0
@@ -77,23 +75,3 @@ async def report_ages(
             pause, last_failure = DENIED_SECONDS if failed.code == "FORBIDDEN" else REPORT_SECONDS, failed.code
         else:
             pause, last_failure = REPORT_SECONDS, ""
-
-
-@click.command(epilog="\b\nExamples:\n  kvctl archive forget s3://backups/kvstore")
-@click.argument("url")
-@kvctl_command
-async def forget(target: Target, url: str) -> None:
-    """Stop monitoring an archive whose follower was stopped on purpose.
-
-    This ends its alert, and leaves its files alone. A follower that still runs registers again within 10 seconds, with
-    the keyspaces and the archive that it has now. `kvctl doctor` shows the URL of an archive that is behind or was
-    replaced.
-    """
-    async with target.rest() as rest:
-        answer = await rest.change(
-            "DELETE", f"/v1/archives?location={quote(location_of(url), safe='')}", kind=documents.ArchiveDone
-        )
-    if target.json:
-        print_json(answer)
-    else:
-        click.echo(f"the archive at {answer['location']} is no longer monitored")

@@ -7,8 +7,8 @@ from __future__ import annotations
 
 from kvstore.base import documents
 from kvstore.base.versions import OLDEST, ClusterVersion, Feature
-from kvstore.cli.failure import CommandFailed
-from kvstore.cli.rest import Rest, is_unavailable
+from kvstore.remote.failure import CommandFailed
+from kvstore.remote.rest import Rest, is_unavailable
 
 
 async def allows(rest: Rest, feature: Feature) -> bool:

@@ -1,4 +1,4 @@
-"""The steps of `kvctl restore`: time offset, keyspaces, their records (backup/restore.py), then settings and policy.
+"""The steps of a restore: time offset, keyspaces, their records, then settings and policy.
 
 Invariant: a keyspace that holds other data is refused before the cluster is modified.
 Invariant: limits are restored last, so a restored quota or suspension cannot block the data.
@@ -7,39 +7,36 @@ Invariant: a keyspace is marked in the cluster from before its first record unti
 
 from __future__ import annotations
 
-from collections.abc import AsyncGenerator, Sequence
-from dataclasses import replace
+from collections.abc import AsyncGenerator, Callable, Sequence
 from functools import partial
 from typing import Any
 from urllib.parse import quote
 
 import aiohttp
 
-from kvstore.backup.restore import HEADROOM, KeyspaceRestore, NotEmpty, RestoreRefused, Written
 from kvstore.base import documents
+from kvstore.base.ids import LOCK_KEYSPACE
 from kvstore.base.limits import SCAN_KEYS_MAX
 from kvstore.base.versions import OLDEST, ClusterVersion, Feature
-from kvstore.cli.backups.backup import counting
-from kvstore.cli.backups.restore_check import ReadBack
-from kvstore.cli.backups.restore_keyspaces import check_keyspaces, prepare_keyspaces
-from kvstore.cli.backups.restore_scope import check_policy, restore_policy, restore_settings, restore_time_offset
-from kvstore.cli.backups.restore_source import Source
-from kvstore.cli.backups.restore_ttls import reset_ttls
-from kvstore.cli.backups.restore_upload import Uploader
-from kvstore.cli.backups.write_lock import LOCK_KEYSPACE
-from kvstore.cli.failure import CommandFailed
-from kvstore.cli.progress import ProgressLine
-from kvstore.cli.render import note
-from kvstore.cli.rest import Rest
-from kvstore.cli.shard_routes import field_bytes
-from kvstore.cli.target import Target
+from kvstore.client import Client
 from kvstore.operations import Item
+from kvstore.remote.failure import CommandFailed
+from kvstore.remote.reporting import ShowProgress, counting, note
+from kvstore.remote.rest import Rest
+from kvstore.remote.shard_routes import field_bytes
+from kvstore.restore.keyspaces import check_keyspaces, prepare_keyspaces
+from kvstore.restore.read_back import ReadBack
+from kvstore.restore.records import HEADROOM, KeyspaceRestore, NotEmpty, RestoreRefused, Written
+from kvstore.restore.scope import check_policy, restore_policy, restore_settings, restore_time_offset
+from kvstore.restore.source import Source
+from kvstore.restore.ttls import reset_ttls
+from kvstore.restore.upload import Uploader
 
 RESUME_HINT = "run the same command again to resume"
 
 
 class RestSink:
-    """A `backup.restore.Sink`. Raises CommandFailed."""
+    """A `records.Sink`. Raises CommandFailed."""
 
     def __init__(self, rest: Rest, session: aiohttp.ClientSession, keyspace: str) -> None:
         self.keyspace = keyspace
@@ -83,8 +80,18 @@ class RestSink:
 class RestoreRun:
     """Call `check`, then `write`. Both raise CommandFailed, BackupDamaged and the store's errors."""
 
-    def __init__(self, target: Target, rest: Rest, session: aiohttp.ClientSession, source: Source) -> None:
-        self._target = target
+    def __init__(
+        self,
+        rest: Rest,
+        session: aiohttp.ClientSession,
+        source: Source,
+        *,
+        client_of: Callable[[str], Client],
+        show: ShowProgress,
+    ) -> None:
+        """`client_of` makes a client for a keyspace."""
+        self._client_of = client_of
+        self._show = show
         self._rest = rest
         self._source = source
         self._sinks = [RestSink(rest, session, one.keyspace.name) for one in source.keyspaces]
@@ -128,13 +135,13 @@ class RestoreRun:
             await sink.mark(restoring=True)
         for part in self._parts:
             await part.raise_revisions(part.floor - HEADROOM)
-        with ProgressLine("restoring", total_bytes=manifest.size) as progress:
+        with self._show("restoring", total_bytes=manifest.size) as progress:
             advance = counting(progress)
             for part in self._parts:
                 progress.relabel("restoring")
                 part.rate_limit = self._known.get(part.name, {}).get("rate_limit") or 0
                 if self._source.at and part.unidentified:
-                    async with replace(self._target, keyspace=part.name).client() as client:
+                    async with self._client_of(part.name) as client:
                         await reset_ttls(client, part.records(), min(part.batch_records, SCAN_KEYS_MAX))
                 await part.grant_leases()
                 await part.write(advance)

@@ -16,9 +16,9 @@ from kvstore.backup.frames import BackupDamaged, Frame, FrameReader, Kind
 from kvstore.base.errors import Code, Compacted, KVError, OnlyCopyDamaged, Unavailable, error_type
 from kvstore.base.limits import SNAPSHOT_CHUNK_BYTES
 from kvstore.base.tasks import Tasks
-from kvstore.cli.failure import CommandFailed
-from kvstore.cli.rest import CONNECT_SECONDS, NotReached, Rest, describe, read_answer
-from kvstore.cli.shard_routes import RouteIndex, ShardRoute, parse_routes
+from kvstore.remote.failure import CommandFailed
+from kvstore.remote.rest import CONNECT_SECONDS, NotReached, Rest, describe, read_answer
+from kvstore.remote.shard_routes import RouteIndex, ShardRoute, parse_routes
 
 READ_SECONDS = 45.0  # a node may wait this long for a flush before it responds
 ROUTES_SECONDS = 5.0  # routes are only hints, and are also fetched after every failure

@@ -1,16 +1,12 @@
-"""Runs a command's blocking calls beside its event loop."""
+"""Runs blocking calls beside a command's event loop."""
 
 from __future__ import annotations
 
 import asyncio
-import os
-import sys
 import threading
 from collections.abc import Callable
 from concurrent.futures import Future
 from typing import TypeVar
-
-import click
 
 T = TypeVar("T")
 
@@ -28,14 +24,3 @@ async def in_daemon_thread(call: Callable[[], T]) -> T:
 
     threading.Thread(target=run, name="file", daemon=True).start()
     return await asyncio.wrap_future(result)
-
-
-async def confirm(question: str) -> None:
-    """Unlike click.confirm, this keeps the client's connections served, and Ctrl-C working."""
-    if not sys.stdin.isatty():  # a piped answer is one line, and needs no wait
-        click.confirm(question, abort=True, err=True)
-        return
-    click.echo(f"{question} [y/N]: ", nl=False, err=True)
-    answer = await in_daemon_thread(lambda: os.read(sys.stdin.fileno(), 1_024))
-    if answer.strip().lower() not in (b"y", b"yes"):
-        raise click.Abort

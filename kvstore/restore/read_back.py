@@ -5,10 +5,10 @@ from __future__ import annotations
 from collections import Counter
 from contextlib import aclosing
 
-from kvstore.backup.restore import Difference, KeyspaceRestore
 from kvstore.base.text import counted, visible
-from kvstore.cli.failure import CommandFailed
-from kvstore.cli.render import warn
+from kvstore.remote.failure import CommandFailed
+from kvstore.remote.reporting import warn
+from kvstore.restore.records import Difference, KeyspaceRestore
 
 KEY_CHARS_MAX = 80
 NAMED_MAX = 5  # keyspaces in one message

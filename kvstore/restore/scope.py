@@ -4,18 +4,17 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
-import click
 import msgspec
 from msgspec.structs import replace
 
 from kvstore.backup.manifest import PER_SHARD, RESTORING, TIME_OFFSET, Manifest
 from kvstore.base import documents
-from kvstore.base.policy_document import PolicyDocument, check_name
+from kvstore.base.policy_document import PolicyDocument
 from kvstore.base.text import duration_text
-from kvstore.cli import failure
-from kvstore.cli.failure import CommandFailed
-from kvstore.cli.render import note, warn
-from kvstore.cli.rest import Rest
+from kvstore.remote import failure
+from kvstore.remote.failure import CommandFailed
+from kvstore.remote.reporting import note, warn
+from kvstore.remote.rest import Rest
 
 SAME_OFFSET_MS = 2_000  # a cluster does not correct a smaller difference
 
@@ -44,11 +43,8 @@ class Selection:
         keyspaces = tuple(one for one in manifest.keyspaces if not self.only or one.name in self.only)
         if self.new_name is not None:
             if len(keyspaces) != 1:
-                raise click.UsageError("--as needs exactly one keyspace; select it with --only")
-            try:
-                check_name(self.new_name, "keyspace")
-            except ValueError as error:
-                raise click.BadParameter(str(error), param_hint="--as") from None
+                message = "--as needs exactly one keyspace; select it with --only"
+                raise CommandFailed("INVALID", message, exit_code=failure.USAGE)
             keyspaces = (replace(keyspaces[0], name=self.new_name),)
         policy = PolicyDocument() if self.only or self.new_name else manifest.policy
         numbers = {one.number for one in keyspaces}

@@ -2,7 +2,7 @@
 
 Invariant: a mutating request moves to the next endpoint only if it could not connect or got a definite UNAVAILABLE, so
            it never takes effect twice.
-Invariant: the warnings in the answer to a change reach stderr, whichever command made it.
+Invariant: the warnings in the answer to a change are reported, whichever command made it.
 Invariant: a report waits for a slow node, but not for a frozen one (`Report`).
 Invariant: every HTTP session of kvctl comes from `Rest.session`, and every URL of a discovered node from `Rest.url`.
 """
@@ -21,13 +21,13 @@ import msgspec
 
 from kvstore.base import documents
 from kvstore.base.tasks import Tasks
-from kvstore.cli import failure
-from kvstore.cli.failure import CommandFailed
-from kvstore.cli.freeze_watch import FOR_REPORTS, PROBE_SECONDS, FreezeWatch
-from kvstore.cli.render import warn
 from kvstore.client.connection import disconnect_hint
 from kvstore.client.credentials import Credentials, tls_problem
 from kvstore.client.network.tcp import ClosingConnector
+from kvstore.remote import failure
+from kvstore.remote.failure import CommandFailed
+from kvstore.remote.freeze_watch import FOR_REPORTS, PROBE_SECONDS, FreezeWatch
+from kvstore.remote.reporting import warn
 
 T = TypeVar("T")
 
@@ -188,7 +188,7 @@ class Rest:
             raise NotReached(describe(error)) from error
 
     def warn_of(self, answer: object) -> None:
-        """Print those of the answer's warnings that are new."""
+        """Report those of the answer's warnings that are new."""
         warnings = answer.get("warnings") if isinstance(answer, dict) else None
         for text in map(str, warnings if isinstance(warnings, list) else ()):
             if text not in self._warned:

@@ -1,4 +1,4 @@
-"""What `kvctl restore` reads from, and the source for a backup. restore_archive has the one for an archive.
+"""What a restore reads from, and the source for a backup. archive_source has the one for an archive.
 
 Invariant: a source is returned only after everything that it will supply has been verified.
 """
@@ -9,15 +9,17 @@ from collections.abc import Iterator
 from dataclasses import dataclass, field
 
 from kvstore.backup.changes import Row
-from kvstore.backup.frames import LeaseGrant
+from kvstore.backup.frames import BackupDamaged, LeaseGrant
 from kvstore.backup.manifest import Manifest
+from kvstore.backup.manifest import read as read_manifest
 from kvstore.backup.piece import PieceInfo
 from kvstore.backup.piece_files import PieceFile
-from kvstore.backup.restore import KeyspaceSource
 from kvstore.backup.store import Store
-from kvstore.cli.backups.backup import checked, note_per_shard, note_restoring
-from kvstore.cli.backups.restore_scope import Selection
-from kvstore.cli.failure import CommandFailed
+from kvstore.backup.verify import verify
+from kvstore.remote.failure import CommandFailed
+from kvstore.remote.reporting import ShowProgress, counting, warn
+from kvstore.restore.records import KeyspaceSource
+from kvstore.restore.scope import Selection
 
 
 @dataclass(frozen=True, slots=True)
@@ -49,9 +51,9 @@ class _Pieces:
         return [grant for file in files for grant in file.grants]
 
 
-def backup_source(path: str, store: Store, selection: Selection, *, quiet: bool) -> Source:
+def backup_source(path: str, store: Store, selection: Selection, show: ShowProgress, *, quiet: bool) -> Source:
     """Raises CommandFailed."""
-    manifest, problems = checked(store)
+    manifest, problems = checked(store, show)
     if problems or manifest is None:
         message = f"{path} is not a valid backup: {problems[0]}"
         raise CommandFailed("DAMAGED", message, fields={"problems": problems})
@@ -65,6 +67,26 @@ def backup_source(path: str, store: Store, selection: Selection, *, quiet: bool)
         keyspaces.append(KeyspaceSource(keyspace, _Pieces(store, pieces), manifest))
     incomplete = partly_restored(restoring, "use an earlier backup")
     return Source(manifest, keyspaces, incomplete=incomplete, without_policy=without_policy)
+
+
+def checked(store: Store, show: ShowProgress) -> tuple[Manifest | None, list[str]]:
+    """Verify a backup. Returns the manifest and the problems found."""
+    try:
+        known = read_manifest(store)
+    except BackupDamaged as error:
+        return None, [str(error)]
+    with show("verifying", total_bytes=known.size) as progress:
+        return verify(store, advance=counting(progress), known=known)
+
+
+def note_per_shard(found: Manifest) -> None:
+    if found.per_shard:
+        warn(f"consistent only per shard, not one moment: {', '.join(found.per_shard)}")
+
+
+def note_restoring(keyspaces: list[str]) -> None:
+    if keyspaces:
+        warn(f"copied during an unfinished restore, so keys may be missing: {', '.join(keyspaces[:20])}")
 
 
 def partly_restored(keyspaces: list[str], remedy: str) -> CommandFailed | None:

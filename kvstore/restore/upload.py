@@ -21,11 +21,11 @@ from kvstore.base import documents
 from kvstore.base.errors import RateLimited
 from kvstore.base.text import visible
 from kvstore.base.versions import Feature
-from kvstore.cli.cluster_version import needs_upgrade
-from kvstore.cli.failure import CommandFailed
-from kvstore.cli.render import note
-from kvstore.cli.rest import CONNECT_SECONDS, Rest, describe, read_answer
-from kvstore.cli.shard_routes import RouteIndex, parse_routes
+from kvstore.remote.cluster_version import needs_upgrade
+from kvstore.remote.failure import CommandFailed
+from kvstore.remote.reporting import note
+from kvstore.remote.rest import CONNECT_SECONDS, Rest, describe, read_answer
+from kvstore.remote.shard_routes import RouteIndex, parse_routes
 from kvstore.wire.progress import transfer_seconds_max
 
 STUCK_SECONDS = 60.0

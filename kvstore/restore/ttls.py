@@ -13,9 +13,9 @@ from collections.abc import Iterator
 from functools import partial
 from typing import TYPE_CHECKING
 
-from kvstore.cli.backups.overload import patiently
 from kvstore.operations import Item
 from kvstore.operations.snapshots import Lifetime
+from kvstore.remote.overload import patiently
 
 if TYPE_CHECKING:
     from kvstore.client import Client

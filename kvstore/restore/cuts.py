@@ -1,4 +1,4 @@
-"""Chooses the cuts of an archive that `kvctl restore` reads, and says how they fall short of what the archive held.
+"""Chooses the cuts of an archive that a restore reads, and says how they fall short of what the archive held.
 
 Invariant: a restore that brings back less than the archive held fails, and names what is missing.
 """
@@ -17,12 +17,12 @@ from kvstore.archive.series_writer import REPLACED
 from kvstore.archive.view import ArchiveView, revision_of
 from kvstore.backup.encryption import NotEncrypted
 from kvstore.backup.frames import BackupDamaged
-from kvstore.backup.restore import REVISION_GAP
 from kvstore.base.times import format_ms
-from kvstore.cli import failure
-from kvstore.cli.backups.restore_scope import Selection
-from kvstore.cli.failure import CommandFailed
-from kvstore.cli.render import note, warn
+from kvstore.remote import failure
+from kvstore.remote.failure import CommandFailed
+from kvstore.remote.reporting import note, warn
+from kvstore.restore.records import REVISION_GAP
+from kvstore.restore.scope import Selection
 
 
 @dataclass(frozen=True, slots=True)

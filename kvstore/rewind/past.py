@@ -19,14 +19,14 @@ from kvstore.archive.view import ArchiveView
 from kvstore.backup.store import Store
 from kvstore.base.errors import KVError, Overloaded
 from kvstore.base.times import format_ms, to_ms
-from kvstore.cli import failure
-from kvstore.cli.backups.overload import patiently
-from kvstore.cli.backups.restore_archive import parallel_for
-from kvstore.cli.backups.restore_cuts import warn_of_newer_data
-from kvstore.cli.backups.rewind_plan import BLOCK_BYTES, BLOCK_ROWS, State
-from kvstore.cli.failure import CommandFailed
-from kvstore.cli.render import warn
-from kvstore.cli.threads import in_daemon_thread
+from kvstore.remote import failure
+from kvstore.remote.failure import CommandFailed
+from kvstore.remote.overload import patiently
+from kvstore.remote.reporting import warn
+from kvstore.restore.archive_source import parallel_for
+from kvstore.restore.cuts import warn_of_newer_data
+from kvstore.rewind.plan import BLOCK_BYTES, BLOCK_ROWS, State
+from kvstore.system.threads import in_daemon_thread
 
 if TYPE_CHECKING:
     from kvstore.client import Client, PastItem
