@@ -29,6 +29,7 @@ from kvstore.backup.encryption import KeyMismatch
 from kvstore.backup.fetch import Advance, Blocking, Fetcher
 from kvstore.backup.frames import BackupDamaged
 from kvstore.backup.manifest import TIME_OFFSET
+from kvstore.backup.pins import keep_renewing
 from kvstore.backup.scratch import ScratchFailed
 from kvstore.backup.store import AlreadyExists, DiskFull, Store, StoreError, put
 from kvstore.base.clock import Clock
@@ -41,7 +42,6 @@ from kvstore.base.versions import ClusterVersion, Feature
 logger = logging.getLogger(__name__)
 
 BLOCKING_CALLS_MAX = 32
-RENEW_CHECK_SECONDS = 5.0
 SURVEY_SECONDS_MAX = 45.0  # each survey leaves a sign of life, well within `ownership.SILENCE_MS_MAX`
 RETRY_SECONDS = 1.0  # doubles, up to the interval
 REPEAT_WARNING_SECONDS = 300.0
@@ -268,6 +268,7 @@ class Follower:
         failed: asyncio.Future[BaseException] = self._loop.create_future()
         tasks = Tasks(lambda error: None if failed.done() else failed.set_result(error))
         tasks.spawn(self._keep_surveying(tasks))
+        tasks.spawn(self._keep_renewing())
         tasks.spawn(self._keep_recording())
         tasks.spawn(self._keep_maintaining())
         tasks.spawn(self._keep_checking(LIST_INTERVALS, None))
@@ -284,7 +285,7 @@ class Follower:
         await self.start(guest=True)
         tasks = Tasks()
         try:
-            tasks.spawn(self._keep_renewing_all())
+            tasks.spawn(self._keep_renewing())
             await self._cut_with_requests(base=base)
             await self.repair(self._on_read)
             await self._outwait()
@@ -416,15 +417,14 @@ class Follower:
             running = {series: task for series, task in running.items() if not task.done()}
             for series in self._writers:
                 if series not in running:
-                    running[series] = tasks.spawn(self._keep_following(series, tasks))
+                    running[series] = tasks.spawn(self._keep_following(series))
             await asyncio.sleep(min(self._options.interval, SURVEY_SECONDS_MAX))
             if await self._try("cluster", self._survey) and self._options.interval > SURVEY_SECONDS_MAX:
                 self._recorded = {}
                 self._stepped.set()
 
-    async def _keep_following(self, series: str, tasks: Tasks) -> None:
+    async def _keep_following(self, series: str) -> None:
         writer = self._writers[series]
-        renewing = tasks.spawn(self._keep_renewing(writer))
         pause = RETRY_SECONDS
         while series in self._writers:
             due = self._loop.time() + self._options.interval
@@ -437,17 +437,9 @@ class Follower:
             with suppress(TimeoutError):  # a guest's pin must be renewed before it expires, however long the interval
                 async with asyncio.timeout_at(due):
                     await writer.pin_lost.wait()
-        renewing.cancel()
 
-    async def _keep_renewing(self, writer: SeriesWriter) -> None:
-        while True:
-            await asyncio.sleep(RENEW_CHECK_SECONDS)
-            await writer.renew_pins()
-
-    async def _keep_renewing_all(self) -> None:
-        while True:
-            await asyncio.sleep(RENEW_CHECK_SECONDS)
-            await asyncio.gather(*(writer.renew_pins() for writer in self._writers.values()))
+    async def _keep_renewing(self) -> None:
+        await keep_renewing(lambda: [writer.pins for writer in self._writers.values()])
 
     async def _keep_recording(self) -> None:
         gathering = min(1.0, self._options.interval / 4)  # lets the keyspaces of one round share a record

@@ -25,16 +25,16 @@ from kvstore.archive.retention import DELETED, PAUSE_MS_MIN, Attempt, main_pause
 from kvstore.backup.encryption import KeyMismatch, WrongKey
 from kvstore.backup.fetch import Advance, Blocking, Fetcher, busiest_first, requests_for
 from kvstore.backup.frames import BackupDamaged
+from kvstore.backup.pins import Pins
 from kvstore.backup.store import AlreadyExists, StoreError, put
 from kvstore.base.clock import Clock
 from kvstore.base.errors import Compacted, Forbidden, KVError, Unauthenticated
 from kvstore.base.times import format_ms
-from kvstore.operations.snapshots import SNAPSHOT_TTL_MS_MAX, SnapshotToken
+from kvstore.operations.snapshots import SnapshotToken
 
 logger = logging.getLogger(__name__)
 
 NEW_PIN_TTL_MS = 60_000
-RENEWALS_PER_TTL = 4  # each wakes hibernating shards, but a restart has only what is left of the TTL
 CLEANUP_SECONDS = 3.0
 REPLACED = "the cluster was recovered or replaced"
 
@@ -113,7 +113,7 @@ class SeriesWriter:
         self._contested = True  # whether another attempt may have been made at the next manifest
         self._head_taken: float | None = None
         self._draft: _Draft | None = None
-        self._renew_at: dict[str, float] = {}  # by snapshot token
+        self.pins = Pins(shared.cluster, keyspace.name, self._on_pin_lost)  # the follower renews them
 
     @property
     def loss(self) -> Loss | None:
@@ -198,12 +198,6 @@ class SeriesWriter:
         await self._publish(self._draft)
         return True
 
-    async def renew_pins(self) -> None:
-        """Call every few seconds, also during a step."""
-        for snapshot, due in list(self._renew_at.items()):
-            if due <= self._loop.time():
-                await self._renew(snapshot)
-
     # -- what is stored
 
     async def _resume(self) -> bool:
@@ -221,7 +215,8 @@ class SeriesWriter:
         shared = self._shared
         series = await shared.blocking(partial(shared.archive.series, self.keyspace.series))
         head = await shared.blocking(partial(shared.archive.newest, series))
-        self.head, self._head_taken, self._renew_at = head, None, {}
+        self.head, self._head_taken = head, None
+        self.pins.abandon()
         self._broken = ""
         last = max(series.last, shared.unchanged.get(series.id, (0, 0))[0])
         if head is not None and head.number != last:
@@ -229,12 +224,11 @@ class SeriesWriter:
         elif head is not None and head.kind == "end":
             self._broken = "the keyspace is back"
         elif head is not None:
-            self._renew_at[head.snapshot] = 0.0
-            await self._renew(head.snapshot)
+            await self.pins.hold(head.snapshot)
             with suppress(BackupDamaged):  # the last follower may have died before it released this one
                 if head.number > series.floor:
                     before = await shared.blocking(partial(shared.archive.cut, series.id, head.number - 1))
-                    await self._release(before.snapshot)
+                    await self.pins.release(before.snapshot)
         await self.check()
         shared.latest_ms = max(shared.latest_ms, self.known_ms())
         self._number, self._contested = last + 1, True
@@ -273,9 +267,8 @@ class SeriesWriter:
         reason = self.needs_base
         parent = None if reason else self.head
         begun, elapsed_ms = self._loop.time(), self._elapsed_ms()
-        snapshot = await shared.cluster.take(keyspace.name, NEW_PIN_TTL_MS)
+        snapshot = await self.pins.take(NEW_PIN_TTL_MS)
         taken, time_ms = self._loop.time(), shared.label(after=self.known_ms())
-        self._renew_at[snapshot] = begun + NEW_PIN_TTL_MS / 1_000 / RENEWALS_PER_TTL
         attempt = Attempt(keyspace.series, self._number, SnapshotToken.decode(snapshot).pin.hex())
         try:
             new = SnapshotToken.decode(snapshot, bytes.fromhex(keyspace.series))  # the name may have been reused
@@ -286,7 +279,7 @@ class SeriesWriter:
             with nullcontext(_ignore) if parent else shared.progress() as advance:
                 pieces = await shared.fetcher.fetch(requests, attempt.new_name, advance)
             read_ms = int((self._loop.time() - begun) * 1_000) + 1
-            await self._renew(snapshot)
+            await self.pins.renew(snapshot)
         except BaseException:
             await self._discard(snapshot, attempt)
             raise
@@ -355,7 +348,7 @@ class SeriesWriter:
             "%s: stored %s %d of %s: %s", self.keyspace.name, cut.kind, cut.number, format_ms(cut.time_ms), what
         )
         if old is not None:
-            await self._release(old.snapshot)
+            await self.pins.release(old.snapshot)
         if self._contested and cut.snapshot:
             await self._release_attempts(cut)
 
@@ -391,7 +384,7 @@ class SeriesWriter:
                     and attempt != own.pin.hex()
                     and not attempt.startswith(cuts.MERGED)
                 ):
-                    await self._release(own._replace(pin=bytes.fromhex(attempt)).encode())
+                    await self.pins.release(own._replace(pin=bytes.fromhex(attempt)).encode())
         self._contested = False
 
     async def _discard(self, snapshot: str, attempt: Attempt) -> None:
@@ -399,30 +392,13 @@ class SeriesWriter:
         self._contested = True
         with suppress(TimeoutError, StoreError):
             async with asyncio.timeout(CLEANUP_SECONDS):
-                await self._release(snapshot)
+                await self.pins.release(snapshot)
                 await self._shared.blocking(partial(attempt.discard, self._shared.archive.store))
 
-    # -- pins
-
-    async def _renew(self, snapshot: str) -> None:
-        begun = self._loop.time()
-        try:
-            await self._shared.cluster.renew(self.keyspace.name, snapshot, SNAPSHOT_TTL_MS_MAX)
-        except Compacted:  # the next read finds the gap
-            self._renew_at.pop(snapshot, None)
-            if self.head is not None and snapshot == self.head.snapshot:
-                self.pin_lost.set()
-        except KVError as error:
-            logger.debug("%s: a pin was not renewed: %s", self.keyspace.name, error.message)
-        else:
-            if snapshot in self._renew_at:
-                self._renew_at[snapshot] = begun + SNAPSHOT_TTL_MS_MAX / 1_000 / RENEWALS_PER_TTL
-
-    async def _release(self, snapshot: str) -> None:
-        self._renew_at.pop(snapshot, None)
-        if snapshot:
-            with suppress(KVError):  # it expires
-                await self._shared.cluster.renew(self.keyspace.name, snapshot, 0)
+    def _on_pin_lost(self, snapshot: str) -> None:
+        """The next read finds the gap."""
+        if self.head is not None and snapshot == self.head.snapshot:
+            self.pin_lost.set()
 
 
 def _ignore(_keys: int, _size: int) -> None:

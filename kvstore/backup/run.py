@@ -21,7 +21,8 @@ from kvstore.backup.fetch import Fetcher, KeyspaceId, PieceRequest, PieceSource,
 from kvstore.backup.frames import BackupDamaged
 from kvstore.backup.piece import PieceInfo
 from kvstore.backup.piece_files import Advance
-from kvstore.backup.snapshots import BackupSnapshots, SnapshotSource
+from kvstore.backup.pins import SnapshotSource, keep_renewing
+from kvstore.backup.snapshots import BackupSnapshots
 from kvstore.base.errors import Compacted, Forbidden, KVError, OnlyCopyDamaged, Unauthenticated
 from kvstore.base.limits import KEYSPACE_PREFIX_BYTES
 from kvstore.base.shards import keyspace_range
@@ -90,7 +91,7 @@ class BackupRun:
         Returns why keyspaces are not one moment, by name.
         """
         self._progressed = time.monotonic()
-        renewing = asyncio.create_task(self._snapshots.keep_renewing())
+        renewing = asyncio.create_task(keep_renewing(self._snapshots.pins))
         try:
             while (keyspaces := await self._round()) is None:
                 pass

@@ -7,10 +7,8 @@ Invariant: a backup never fails for lack of a snapshot. The pieces' revisions de
 
 from __future__ import annotations
 
-import asyncio
 from collections.abc import Iterable
 from contextlib import suppress
-from typing import Protocol
 
 import msgspec
 
@@ -20,23 +18,12 @@ from kvstore.backup.fetch import KeyspaceId
 from kvstore.backup.files import SNAPSHOTS
 from kvstore.backup.frames import BackupDamaged
 from kvstore.backup.piece import PieceInfo
+from kvstore.backup.pins import Pins, SnapshotSource
 from kvstore.backup.store import AlreadyExists, put
 from kvstore.base.errors import Invalid, KVError
 from kvstore.base.limits import KEYSPACE_PREFIX_BYTES
 from kvstore.base.position import Position
 from kvstore.operations.snapshots import SNAPSHOT_TTL_MS_MAX, SnapshotToken
-
-RENEW_SECONDS = 60.0
-
-
-class SnapshotSource(Protocol):
-    """Methods raise KVError."""
-
-    async def take(self, keyspace: str, ttl_ms: int) -> str:
-        """Returns the snapshot's token. A failure is final."""
-
-    async def renew(self, keyspace: str, snapshot: str, ttl_ms: int) -> None:
-        """A TTL of 0 releases the snapshot."""
 
 
 class BackupSnapshots:
@@ -47,7 +34,7 @@ class BackupSnapshots:
         self._store = destination.store
         self._blocking = destination.blocking
         self._tokens: dict[int, SnapshotToken] = {}
-        self._names: dict[int, str] = {}  # of the keyspaces that this run has begun
+        self._pins: dict[int, Pins] = {}  # of the keyspaces that this run has begun
         self.problems: dict[int, str] = {}  # why a keyspace is read per shard
         self.lost: dict[int, Position] = {}  # of the last snapshot that was forgotten
         with suppress(FileNotFoundError, ValueError, msgspec.MsgspecError, Invalid, BackupDamaged, KeyMismatch):
@@ -57,16 +44,17 @@ class BackupSnapshots:
     async def position(self, keyspace: KeyspaceId, *, has_pieces: bool) -> Position | None:
         """The moment at which to read the keyspace, or None. The first call takes the snapshot."""
         number = keyspace.number
-        if number not in self._names:
-            self._names[number] = keyspace.name
-            await self._renew(number, SNAPSHOT_TTL_MS_MAX if has_pieces else 0)
+        if number not in self._pins:
+            pins = self._pins[number] = Pins(self._cluster, keyspace.name)
+            if (earlier := self._tokens.get(number)) is not None:
+                await (pins.hold if has_pieces else pins.release)(earlier.encode())
             if not has_pieces:
                 await self._take(number)
         return None if number in self.problems or number not in self._tokens else self._tokens[number].position
 
     async def _take(self, number: int) -> None:
         try:
-            token = await self._cluster.take(self._names[number], SNAPSHOT_TTL_MS_MAX)
+            token = await self._pins[number].take(SNAPSHOT_TTL_MS_MAX)
         except KVError as error:
             self.problems[number] = error.message
             return
@@ -78,15 +66,13 @@ class BackupSnapshots:
         with suppress(AlreadyExists):  # another run writes to the same bucket
             put(self._store, SNAPSHOTS, msgspec.json.encode({at: one.encode() for at, one in self._tokens.items()}))
 
-    async def keep_renewing(self) -> None:
-        while True:
-            await asyncio.sleep(RENEW_SECONDS)
-            for number in sorted(self._names.keys() - self.problems.keys()):
-                await self._renew(number, SNAPSHOT_TTL_MS_MAX)
+    def pins(self) -> list[Pins]:
+        """Those to renew."""
+        return [pins for number, pins in self._pins.items() if number not in self.problems]
 
     async def release(self, number: int) -> None:
-        await self._renew(number, 0)
-        self._names.pop(number, None)
+        if (pins := self._pins.pop(number, None)) is not None and number in self._tokens:
+            await pins.release(self._tokens[number].encode())
 
     async def forget(self, number: int) -> None:
         """The next `position` takes another snapshot."""
@@ -98,11 +84,6 @@ class BackupSnapshots:
     def is_lost(self, number: int, pieces: list[PieceInfo]) -> bool:
         """Whether the pieces differ from the snapshot for no reason that this run knows, as after earlier runs."""
         return bool(pieces) and number not in self.problems and bool(self.inconsistency(number, pieces))
-
-    async def _renew(self, number: int, ttl_ms: int) -> None:
-        if number in self._tokens and number in self._names:
-            with suppress(KVError):  # a lost snapshot shows when a shard is read, and an unreleased one expires
-                await self._cluster.renew(self._names[number], self._tokens[number].encode(), ttl_ms)
 
     def inconsistency(self, number: int, pieces: Iterable[PieceInfo]) -> str:
         """Why the keyspace's pieces are not one moment; empty if they are."""

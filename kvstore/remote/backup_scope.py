@@ -10,7 +10,6 @@ import asyncio
 import time
 from collections.abc import Mapping, Sequence
 from typing import Any
-from urllib.parse import quote
 
 import msgspec
 
@@ -18,7 +17,7 @@ from kvstore.archive.cuts import KeyspaceInfo
 from kvstore.backup import manifest
 from kvstore.backup.piece import PieceInfo
 from kvstore.base import documents
-from kvstore.base.errors import Unavailable
+from kvstore.base.errors import KVError, Unavailable
 from kvstore.base.ids import LOCK_KEYSPACE
 from kvstore.base.policy_document import PolicyDocument
 from kvstore.base.versions import OLDEST, ClusterVersion, Feature
@@ -27,14 +26,14 @@ from kvstore.remote import failure
 from kvstore.remote.cluster_version import needs_upgrade
 from kvstore.remote.failure import CommandFailed
 from kvstore.remote.rest import Rest
-from kvstore.remote.shard_reader import ShardReader, as_kv_errors
+from kvstore.remote.rest_cluster import RestCluster
 
 PATIENCE_SECONDS = 15.0  # for taking a snapshot
 PAUSE_SECONDS = 0.3
 _TEMPORARY = ("UNREACHABLE", "UNAVAILABLE", "OVERLOADED", "TIMEOUT")
 
 
-class BackupScope(ShardReader):
+class BackupScope(RestCluster):
     """A `backup.run.BackupSource`. What retrying cannot resolve is raised as CommandFailed."""
 
     def __init__(self, rest: Rest, only: tuple[str, ...]) -> None:
@@ -42,7 +41,6 @@ class BackupScope(ShardReader):
         self._only = only
         self._cluster = ""
         self._time_offset_ms = 0
-        self._takes_cuts = False  # unlike a snapshot, a cut never makes the cluster refuse a write
         self._keyspaces: list[KeyspaceInfo] = []  # as last listed
         self._restoring: set[int] = set()  # at any listing
 
@@ -80,22 +78,19 @@ class BackupScope(ShardReader):
         return self._keyspaces
 
     async def take(self, keyspace: str, ttl_ms: int) -> str:
+        """A failure is final: the backup then reads the keyspace per shard."""
         deadline = time.monotonic() + PATIENCE_SECONDS
-        path = _snapshot_path(keyspace, ttl_ms) + ("&archive=true" if self._takes_cuts else "")
         while True:
             try:
-                return str((await self._rest.change("POST", path))["snapshot"])
-            except CommandFailed as failed:
+                return await super().take(keyspace, ttl_ms)
+            except KVError as error:
+                if not isinstance(failed := error.__cause__, CommandFailed):
+                    raise
                 if failed.code == "NOT_FOUND" or await needs_upgrade(self._rest, failed, Feature.HISTORY):
                     raise Unavailable("snapshots need version 0.3 on every node") from None
                 if failed.code not in _TEMPORARY or time.monotonic() > deadline:
-                    raise Unavailable(failed.message) from None
+                    raise
             await asyncio.sleep(PAUSE_SECONDS)
-
-    async def renew(self, keyspace: str, snapshot: str, ttl_ms: int) -> None:
-        with as_kv_errors(self._rest):
-            method = "PUT" if ttl_ms else "DELETE"
-            await self._rest.change(method, _snapshot_path(keyspace, ttl_ms), {"snapshot": snapshot})
 
     async def manifest_of(self, pieces: Mapping[int, list[PieceInfo]], per_shard: Sequence[str]) -> manifest.Manifest:
         """Omits the pieces of other keyspaces, such as one deleted during the backup. Also raises BackupDamaged."""
@@ -138,7 +133,3 @@ class BackupScope(ShardReader):
             if failed.code == "FORBIDDEN":
                 failed.hint = "a full backup needs the admin role; with a read grant, use --only KEYSPACE"
             raise
-
-
-def _snapshot_path(keyspace: str, ttl_ms: int) -> str:
-    return f"/v1/snapshots/{quote(keyspace, safe='')}" + (f"?ttl={ttl_ms // 1_000}" if ttl_ms else "")

@@ -1,19 +1,16 @@
-"""The follower's access to a cluster, over REST."""
+"""An `archive.cluster.Cluster` over REST, for followers and backups."""
 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncGenerator
 from contextlib import AbstractContextManager
-from typing import Any, Self
+from typing import Any
 from urllib.parse import quote
 
 import msgspec
 
 from kvstore.archive.cluster import Survey
 from kvstore.archive.cuts import KeyspaceInfo
-from kvstore.backup.fetch import PieceRequest
-from kvstore.backup.frames import Frame
 from kvstore.base import documents
 from kvstore.base.errors import NotFound
 from kvstore.base.ids import LOCK_KEYSPACE
@@ -23,20 +20,13 @@ from kvstore.remote.rest import Rest
 from kvstore.remote.shard_reader import ShardReader, as_kv_errors
 
 
-class RestCluster:
-    """An asynchronous context manager. Each KVError has the CommandFailed behind it as its cause."""
+class RestCluster(ShardReader):
+    """Each KVError has the CommandFailed behind it as its cause."""
 
     def __init__(self, rest: Rest) -> None:
-        self._rest = rest
+        super().__init__(rest)
         self._epoch_ms: float | None = None  # the cluster's time at loop time 0
-        self._reader = ShardReader(rest)
-
-    async def __aenter__(self) -> Self:
-        await self._reader.__aenter__()
-        return self
-
-    async def __aexit__(self, *details: object) -> None:
-        await self._reader.__aexit__(*details)
+        self._takes_cuts = True  # unlike other snapshots, a cut never makes the cluster refuse a write
 
     def _errors(self) -> AbstractContextManager[None]:
         return as_kv_errors(self._rest)
@@ -75,7 +65,8 @@ class RestCluster:
 
     async def take(self, keyspace: str, ttl_ms: int) -> str:
         with self._errors():
-            answer = await self._rest.change("POST", f"{_path(keyspace)}?ttl={ttl_ms / 1_000:g}&archive=true")
+            kind = "&archive=true" if self._takes_cuts else ""
+            answer = await self._rest.change("POST", f"{_path(keyspace)}?ttl={ttl_ms / 1_000:g}{kind}")
             self._note_time(answer.get("time_ms"))
             return str(answer["snapshot"])
 
@@ -89,9 +80,6 @@ class RestCluster:
             answer = await self._rest.change("POST", f"{_path(keyspace)}/changed", {"snapshot": snapshot})
             self._note_time(answer.get("time_ms"))
             return answer["changed"] is not False
-
-    def read(self, request: PieceRequest) -> AsyncGenerator[Frame, None]:
-        return self._reader.read(request)
 
 
 def _path(keyspace: str) -> str:

@@ -274,7 +274,7 @@ async def supervise(plan: HostPlan, start: Callable[[int], Awaitable[asyncio.sub
 
 
 async def _prepare(plan: HostPlan) -> None:
-    root, loop = plan.settings.config.data, asyncio.get_running_loop()
+    root, loop = plan.nodes[0].data.parent, asyncio.get_running_loop()
     until = loop.time() + RELEASE_SECONDS
     while holders := host_directory.in_use(root):
         if loop.time() >= until:

@@ -119,7 +119,7 @@ def test_a_keyspace_that_is_deleted_during_a_backup_is_left_out(bank, after_firs
 @pytest.mark.parametrize("loss", ["during the run", "between runs", "of its token"])
 def test_a_backup_that_loses_its_snapshot_reads_the_keyspace_again(bank, after_first_piece, loss):
     async def lose(run):
-        await run._snapshots._renew(next(iter(run.pieces)), 0)
+        await run._snapshots.pins()[0].release(run._snapshots._tokens[next(iter(run.pieces))].encode())
         bank.transfer("a", "i")
         if loss != "during the run":
             raise CommandFailed("INTERRUPTED", "stopped")
@@ -144,7 +144,7 @@ def test_the_busiest_shard_is_read_first(bank, after_first_piece, monkeypatch):
         return await copy(fetcher, request, *rest)
 
     async def lose(run):
-        await run._snapshots._renew(next(iter(run.pieces)), 0)
+        await run._snapshots.pins()[0].release(run._snapshots._tokens[next(iter(run.pieces))].encode())
         bank.kv.put("e", "100")
         bank.kv.put("e", "100")
         bank.kv.put("a", "100")
@@ -161,7 +161,7 @@ def test_a_backup_that_keeps_losing_its_snapshot_finishes_per_shard(bank, after_
     monkeypatch.setattr("kvstore.backup.run.RESTARTS", 0)
 
     async def lose(run):
-        await run._snapshots._renew(next(iter(run.pieces)), 0)
+        await run._snapshots.pins()[0].release(run._snapshots._tokens[next(iter(run.pieces))].encode())
         bank.transfer("a", "i")
 
     after_first_piece.append(lose)

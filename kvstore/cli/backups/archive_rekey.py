@@ -58,7 +58,7 @@ async def rekey(target: Target, url: str, storage: Storage) -> None:
 
 def _problems_of(url: str, store: Store) -> list[str]:
     if holds_backup(store):
-        return checked(store)[1]
+        return checked(store, ProgressLine)[1]
     return verify_histories(url, histories_in(store) or {FIRST: store}, Report(ignores_strays=True)).problems
 
 
