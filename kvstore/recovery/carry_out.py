@@ -145,11 +145,12 @@ async def _update_data(node: StoppedNode, replica: ReplicaSurvey, shard: ShardPl
     image = node.state.shards()[group]
     meta = decode_meta(image.meta)
     if meta.merging is not None:
-        await _write_durably(node, lambda done: node.state.create_shard(group, raised_image(image, seen), done))
+        raised = raised_image(image, seen, replica.stamp)
+        await _write_durably(node, lambda done: node.state.create_shard(group, raised, done))
         return
     log = node.log.open_group(group, verify_from=replica.applied)
     try:
-        operation = raising_operation(image, log, seen, plan.new_cluster)
+        operation = raising_operation(image, log, seen, replica.stamp, plan.new_cluster)
     except DamagedRecord as error:
         raise NotUsable(f"{node.path}: the log of shard {group} is corrupt: {error}") from None
     if operation is not None:

@@ -21,7 +21,7 @@ from kvstore.base.times import format_ms
 from kvstore.remote import failure
 from kvstore.remote.failure import CommandFailed
 from kvstore.remote.reporting import note, warn
-from kvstore.restore.records import REVISION_GAP
+from kvstore.restore.records import GAP_BEFORE_0_6
 from kvstore.restore.scope import Selection
 
 
@@ -175,7 +175,7 @@ def check_newest(archive: ArchiveView, chosen: list[Chosen], newest_ms: int) -> 
         ends = [span.to_ms for span in archive.spans() if (span.keyspace.cluster, span.ended) == (cluster, REPLACED)]
         message = f"the newest cuts are of a cluster that replaced cluster {cluster} without its data"
         hint = f"--at {format_ms(min(ends, default=time_ms))} restores that cluster"
-        if is_related(owner, cluster, []) or own >= revision + REVISION_GAP:  # it may be a copy for testing
+        if is_related(owner, cluster, []) or own >= revision + GAP_BEFORE_0_6:  # it may be a copy for testing
             note(f"the newest cuts are of cluster {owner.cluster}, which took over from cluster {cluster}; {hint}")
             return
         if own <= revision:

@@ -1,10 +1,9 @@
 """Writes the keys of a backup or an archive's cut, with their revisions, into an empty keyspace.
 
-Every shard's revision ends at a floor at least REVISION_GAP above the backup's highest, so revisions that were issued
-after the backup are never reused. The floor's low bits come from the manifest checksum, which identifies a finished
-restore. An interrupted one has raised revisions and holds only unchanged records of the backup.
+Every shard's revision ends at one floor (base/revision_floor). Its low bits come from the manifest checksum, which
+identifies a finished restore. An interrupted one has raised revisions and holds only unchanged records of the backup.
 
-Invariant: records are sent only after every shard is within HEADROOM of the floor.
+Invariant: records are sent only after every shard's revision is above theirs.
 Invariant: requests are idempotent: a record never replaces a newer one.
 Invariant: nothing locks the keyspace, so only reading it back shows that it holds the source.
 """
@@ -32,15 +31,14 @@ from kvstore.base.limits import (
     SCAN_KEYS_MAX,
     TTL_MS_MAX,
 )
+from kvstore.base.revision_floor import SECOND, at_time, floor_above
 from kvstore.operations import Item
 from kvstore.operations.snapshots import Lifetime
 from kvstore.storage.keys import DATA
 from kvstore.storage.records import decode_data
 
-REVISION_GAP = 10**12
-"""Allows for 100,000 writes per second to one shard for four months after the backup."""
-FLOOR_BITS = 20  # of the floor, that come from the manifest's checksum
-HEADROOM = 10**9  # revisions below the floor, for the batches and expiries during the restore
+GAP_BEFORE_0_6 = 10**12  # the least that earlier releases added to a backup's revision
+HEADROOM = 10**9  # for the writes during a restore; earlier releases began this far below their floor
 BATCH_BYTES = 512 * KIB
 PARALLEL = 8  # requests in flight
 
@@ -85,40 +83,32 @@ class Contents(Protocol):
 class KeyspaceSource:
     keyspace: Keyspace  # under the name that it is restored as
     contents: Contents
-    origin: Manifest  # its checksum and time identify the contents, and give the revision floor
+    origin: Manifest  # its checksum and time identify the contents
     seen: tuple[int, int] = (0, 0)  # the highest revision that an archive has seen, and its Unix time in ms
 
 
-def floor_of(keyspace: Keyspace, manifest: Manifest, now_ms: int = 0) -> int:
-    """What every shard's revision is raised to. Raises RestoreRefused.
-
-    The floor rises by 2^FLOOR_BITS per second of the backup's age, faster than a shard can write. It thus also passes
-    the revisions issued since an earlier restore of this backup.
-    """
-    age_seconds = max(0, now_ms - manifest.begun_ms) // 1_000
-    base = keyspace.revision + REVISION_GAP + (age_seconds << FLOOR_BITS)
-    floor = (((base >> FLOOR_BITS) + 1) << FLOOR_BITS) | (int(manifest.checksum, 16) % (1 << FLOOR_BITS))
-    if floor > REVISION_RESTORED_MAX:
-        raise RestoreRefused(f"the revisions of keyspace {keyspace.name} can't be raised above {floor:,}")
-    return floor
+def _now_ms() -> int:
+    return time.time_ns() // 1_000_000
 
 
 class KeyspaceRestore:
-    """Writes to one keyspace. Methods raise the errors of the sink and of the contents."""
+    """Writes to one keyspace. Raises RestoreRefused, and the errors of the sink and of the contents."""
 
     def __init__(self, sink: Sink, source: KeyspaceSource) -> None:
         self._sink = sink
         self._contents = source.contents
         self.name = source.keyspace.name
-        now_ms = time.time_ns() // 1_000_000
-        self._lowest_floor = floor_of(source.keyspace, source.origin)  # without `seen`, which may rise between runs
-        self._seen_floor = 0
-        self.floor = floor_of(source.keyspace, source.origin, now_ms)
-        if source.seen != (0, 0):
-            keyspace = msgspec.structs.replace(source.keyspace, revision=source.seen[0])
-            origin = msgspec.structs.replace(source.origin, begun_ms=source.seen[1])
-            self._seen_floor = floor_of(keyspace, origin)
-            self.floor = max(self.floor, floor_of(keyspace, origin, now_ms))
+        revision, taken_ms, now_ms = source.keyspace.revision, source.origin.begun_ms, _now_ms()
+        self._tag = int(source.origin.checksum, 16) % SECOND
+        self._seen = source.seen[0]
+        self._earliest = min(floor_above(revision, taken_ms, taken_ms), revision + GAP_BEFORE_0_6 - HEADROOM)
+        """No restore of this source has begun below it."""
+        seen = floor_above(*source.seen, now_ms) if self._seen else 0
+        self.floor = max(self._earliest, floor_above(revision, taken_ms, now_ms), seen)  # rises again at the end
+        if self.floor + HEADROOM > REVISION_RESTORED_MAX:
+            raise RestoreRefused(f"the revisions of keyspace {self.name} can't be raised above {self.floor:,}")
+        self._written_from = self._earliest  # the lowest revision of a write since the restore began
+        self._had_finished = False
         self.unidentified = False  # it holds records of this source, but they may have come from another
         self.rate_limit = 0  # of the keyspace, in operations per second; 0 = none
         self._lease_ttls_ms: dict[int, int] = {}  # by id
@@ -156,11 +146,10 @@ class KeyspaceRestore:
             if await anext(stored, None) is None:
                 return False
         lowest, *others = sorted(await self.raise_revisions(0))
-        excess = lowest - self._lowest_floor
-        if not others and excess >= 0 and excess % (1 << FLOOR_BITS) == 0:
-            self.floor = max(lowest, self._seen_floor)
+        if not others and lowest >= self._earliest and lowest % SECOND == self._tag:
+            self.floor, self._had_finished = max(lowest, self._seen), True
             return True
-        if excess >= -HEADROOM and await self._holds_only_backup():
+        if lowest >= self._earliest and await self._holds_only_backup():
             self.unidentified = True
             return True
         raise NotEmpty(f"keyspace {self.name} is not empty")
@@ -189,14 +178,26 @@ class KeyspaceRestore:
             item, lifetime = next(source, end)
 
     def _judge(self, found: Item, item: Item | None, *, leased: bool) -> Difference | None:
-        """Of a stored record that is not the source's. Writes since a restore began have revisions near its floor."""
-        if found.mod_revision <= self._lowest_floor - HEADROOM:
+        """Of a stored record that is not the source's."""
+        if found.mod_revision < self._written_from:
             return "foreign"
         if item is not None and leased:
             attached = msgspec.structs.replace(item, mod_revision=found.mod_revision, version=item.version + 1)
             if found == attached:  # attaching the lease was a write
                 return None
         return "written" if found.mod_revision < self.floor + HEADROOM else "foreign"
+
+    async def begin(self) -> None:
+        """After `survey`, if the keyspace existed."""
+        await self.raise_revisions(self.floor)
+        if not (self._had_finished or self.unidentified):
+            self._written_from = self.floor
+
+    async def finish(self) -> None:
+        """Another cluster may have been restored meanwhile, so the floor passes the clock again."""
+        reached = max(*await self.raise_revisions(0), 0 if self._had_finished else at_time(_now_ms()))
+        self.floor = reached + (self._tag - reached) % SECOND
+        await self.raise_revisions(self.floor)
 
     async def raise_revisions(self, revision: int) -> set[int]:
         """Raise every shard to at least `revision`, and return their revisions. Later splits inherit them."""
@@ -224,7 +225,7 @@ class KeyspaceRestore:
         in_flight: set[asyncio.Task[Written]] = set()
         try:
             for batch, lifetimes, size in _batches(self._contents.rows(), self.batch_records):
-                in_flight.add(asyncio.ensure_future(self.send(batch[0].key, self.floor - HEADROOM, batch, lifetimes)))
+                in_flight.add(asyncio.ensure_future(self.send(batch[0].key, self.floor, batch, lifetimes)))
                 advance(len(batch), size)
                 if len(in_flight) >= PARALLEL:
                     in_flight = await _first_done(in_flight)

@@ -26,7 +26,7 @@ from kvstore.remote.rest import Rest
 from kvstore.remote.shard_routes import field_bytes
 from kvstore.restore.keyspaces import check_keyspaces, prepare_keyspaces
 from kvstore.restore.read_back import ReadBack
-from kvstore.restore.records import HEADROOM, KeyspaceRestore, NotEmpty, RestoreRefused, Written
+from kvstore.restore.records import KeyspaceRestore, NotEmpty, RestoreRefused, Written
 from kvstore.restore.scope import check_policy, restore_policy, restore_settings, restore_time_offset
 from kvstore.restore.source import Source
 from kvstore.restore.ttls import reset_ttls
@@ -134,7 +134,7 @@ class RestoreRun:
         for sink in marked:
             await sink.mark(restoring=True)
         for part in self._parts:
-            await part.raise_revisions(part.floor - HEADROOM)
+            await part.begin()
         with self._show("restoring", total_bytes=manifest.size) as progress:
             advance = counting(progress)
             for part in self._parts:
@@ -145,7 +145,7 @@ class RestoreRun:
                         await reset_ttls(client, part.records(), min(part.batch_records, SCAN_KEYS_MAX))
                 await part.grant_leases()
                 await part.write(advance)
-                await part.raise_revisions(part.floor)
+                await part.finish()
                 progress.relabel("reading back")
                 await self.read_back.check(part)
         for sink in marked:  # a concurrent restore may have removed the mark

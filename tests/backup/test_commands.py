@@ -10,7 +10,6 @@ import pytest
 from click.testing import CliRunner, Result
 
 from kvstore.cli.main import kvctl
-from kvstore.restore.records import FLOOR_BITS, REVISION_GAP, floor_of
 from kvstore.storage.protocol import Record
 from tests.backup.pieces import write_backup
 
@@ -100,16 +99,3 @@ def test_help_names_all_ways() -> None:
     for word in ("backup verify", "kvctl restore", "take"):
         assert word in text
     assert "--rate" in run("backup", "take", "--help").stdout
-
-
-def test_the_floor_distinguishes_backups(tmp_path: Path) -> None:
-    """The revision floor lies above the gap, is small enough for a JSON number, and differs for each backup."""
-    floors = set()
-    for number in range(20):
-        folder = tmp_path / str(number)
-        folder.mkdir()
-        manifest = write_backup(folder, {b"k": Record(b"%d" % number, 1, 1, 1)}, ())
-        floor = floor_of(manifest.keyspaces[0], manifest)
-        assert 1_000 + REVISION_GAP < floor < 1_000 + REVISION_GAP + (2 << FLOOR_BITS)
-        floors.add(floor)
-    assert len(floors) == 20

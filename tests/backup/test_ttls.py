@@ -14,9 +14,8 @@ from kvstore.backup.piece import PieceCheck
 from kvstore.backup.piece_files import PieceFile
 from kvstore.backup.verify import verify
 from kvstore.cli.records import encode_line
-from kvstore.restore.records import RestoreRefused, floor_of
 from kvstore.testing.local_cluster import ThreadedCluster
-from tests.backup.pieces import NOW_MS, SOME_DATA, frames_of, header, stream_of, write_backup
+from tests.backup.pieces import SOME_DATA, frames_of, header, stream_of
 from tests.cli.conftest import Kvctl
 
 DAY_MS = 86_400_000
@@ -69,14 +68,6 @@ def test_a_restore_resumes_after_an_expiry_but_not_after_a_write(ctl):
     assert ctl.json("ttl", "timed", "--keyspace", "resumed")["ttl"] > 3_000
     ctl("put", "kept", "1", "--keyspace", "resumed")
     assert "not empty" in ctl(*restore, exit_code=1).stderr
-
-
-def test_a_second_restore_starts_above_the_revisions_issued_since_the_first(tmp_path):
-    manifest = write_backup(tmp_path, SOME_DATA, ())
-    skewed, first, second = (floor_of(manifest.keyspaces[0], manifest, NOW_MS + days * DAY_MS) for days in (-1, 0, 1))
-    assert skewed == first < second - 86_400 * 1_000_000
-    with pytest.raises(RestoreRefused):
-        floor_of(manifest.keyspaces[0], manifest, NOW_MS + 300 * 365 * DAY_MS)
 
 
 def check_with(position, *bodies):

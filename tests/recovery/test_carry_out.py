@@ -9,18 +9,19 @@ import asyncio
 import os
 from collections.abc import Callable, Sequence
 from pathlib import Path
+from unittest.mock import Mock
 
 import msgspec
 import pytest
 
 from kvstore.base.limits import REVISION_RESTORED_MAX
+from kvstore.base.revision_floor import at_time
 from kvstore.base.shards import Replica, ShardDescriptor, keyspace_range
 from kvstore.operations import Put, Restore, encode
 from kvstore.recovery import carry_out as carry_out_module
 from kvstore.recovery.carry_out import CONF_STEP, alone, carry_out
 from kvstore.recovery.plan import Fate, RecoveryPlan, make_plan
 from kvstore.recovery.replay import entries_after
-from kvstore.recovery.revisions import REVISION_STEP
 from kvstore.recovery.survey import NotUsable, ReplicaSurvey, StoppedNode, stopped_node, survey
 from kvstore.state.command import DecodedWrite, Split, Write, decode_payload, encode_payload
 from kvstore.state.shard import ShardState
@@ -217,6 +218,15 @@ async def test_no_directory_of_a_node(tmp_path: Path) -> None:
     assert os.listdir(tmp_path) == []
 
 
+NOW_MS = 1_800_000_000_000
+
+
+@pytest.fixture
+def clock(monkeypatch):
+    monkeypatch.setattr("kvstore.recovery.revisions.time", Mock(time_ns=lambda: NOW_MS * 1_000_000))
+
+
+@pytest.mark.usefixtures("clock")
 @pytest.mark.parametrize("restored", [0, 10**14, REVISION_RESTORED_MAX - 1_000])
 async def test_revision_rises_once_and_after_the_kept_log(tmp_path: Path, restored: int) -> None:
     restore = encode_payload(9, [Write(3, b"", 0, 0, msgspec.Raw(encode([Restore(0, b"", restored, [])])))])
@@ -228,9 +238,11 @@ async def test_revision_rises_once_and_after_the_kept_log(tmp_path: Path, restor
             writes = [DecodedWrite.decode(one) for one in decode_payload(entry.data).writes]
             state.apply_entry(entry.index, entry.term, 9, writes)
         assert state.get(b"k").mod_revision == 8
-        assert state.revision == min(max(7, restored) + REVISION_STEP, REVISION_RESTORED_MAX - 500)
+        floor = max(7, restored) + at_time(NOW_MS)  # the survivor's last write is stamped 1970
+        assert state.revision == min(floor, REVISION_RESTORED_MAX - 500)
 
 
+@pytest.mark.usefixtures("clock")
 async def test_revision_of_a_frozen_shard_rises_in_its_image(tmp_path: Path) -> None:
     await make(tmp_path, ())
     meta = msgspec.structs.replace(decode_meta(image(2).meta), merging=Merging(APPLIED, 2, 9, b"", 1, 1))
@@ -241,7 +253,7 @@ async def test_revision_of_a_frozen_shard_rises_in_its_image(tmp_path: Path) -> 
     for _ in range(2):
         async with stopped_node(tmp_path) as node:
             await carry_out(node, plan)
-            assert second(node).revision == 7 + REVISION_STEP
+            assert second(node).revision == 7 + at_time(NOW_MS)
 
 
 async def test_a_lost_directory_is_to_be_left_out(tmp_path: Path) -> None:

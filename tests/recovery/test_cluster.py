@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import time
 from collections.abc import Awaitable, Callable
 from pathlib import Path
 
@@ -10,12 +11,12 @@ import msgspec
 import pytest
 
 from kvstore.base.ids import META_SHARD, SYSTEM_KEYSPACE
+from kvstore.base.revision_floor import at_time
 from kvstore.base.shards import keyspace_range
 from kvstore.client import Client
 from kvstore.meta import keyspaces, shard_ids
 from kvstore.recovery.carry_out import carry_out
 from kvstore.recovery.plan import Fate, RecoveryPlan, make_plan
-from kvstore.recovery.revisions import REVISION_STEP
 from kvstore.recovery.survey import NodeSurvey, NotUsable, StoppedNode, stopped_node
 from kvstore.state.shard_meta import Merging, decode_meta, encode_meta
 from kvstore.storage.protocol import ShardChange
@@ -44,7 +45,7 @@ async def test_one_of_three_continues_and_is_filled_up_again(tmp_path: Path) -> 
         async with Client([f"http://{cluster.address('n1')}"]) as alone:
             assert {item.key: item.value async for item in alone.scan()} == data
             for key in (b"000", b"059"):
-                assert await alone.put(key, b"new") > REVISION_STEP
+                assert await alone.put(key, b"new") > at_time(time.time_ns() // 1_000_000 - 600_000)
             await cluster.add("n4")
             await cluster.until(_holds_everything(cluster, "n4"))
 

@@ -1,13 +1,15 @@
 """What recovery does with transactions that were in progress. Each shard survives at a different step."""
 
+import time
+
 import pytest
 
+from kvstore.base.revision_floor import at_time
 from kvstore.node import node as node_module
 from kvstore.operations import Put, Txn, TxnDone
 from kvstore.operations.two_phase import Attempt, Decide, Prepare, Resolve
 from kvstore.recovery.carry_out import carry_out
 from kvstore.recovery.plan import make_plan
-from kvstore.recovery.revisions import REVISION_STEP
 from kvstore.recovery.survey import stopped_node
 from kvstore.service.commit import resolver
 from kvstore.testing import LocalCluster
@@ -81,4 +83,4 @@ async def test_locked_parts_are_committed_on_any_proof_and_aborted_without_one(t
             for case, expected in enumerate(CASES.values()):
                 assert [await client.get(key) is not None for key in keys_of(case)] == expected
                 for key in keys_of(case):
-                    assert await client.put(key, b"unlocked") > REVISION_STEP
+                    assert await client.put(key, b"unlocked") > at_time(time.time_ns() // 1_000_000 - 600_000)
