@@ -32,6 +32,13 @@ from kvstore.backup.store import (
 MANIFEST = "manifest.json"
 PIECE = re.compile(r"piece-([0-9]{6})(-[0-9a-f]{16})?\.kvb")  # in a bucket, with the id of the run that wrote it
 SNAPSHOTS = "snapshots.json"  # the tokens of an unfinished backup
+_COMPRESSORS = {
+    b"\x1f\x8b": "gzip",
+    b"BZh": "bzip2",
+    b"\xfd7zXZ\0": "xz",
+    b"\x28\xb5\x2f\xfd": "zstd",
+    b"\x04\x22\x4d\x18": "lz4",
+}
 
 
 def open_backup(path: Path, keys: Keys | None = None) -> Store:
@@ -80,7 +87,10 @@ class TarStore:
         """(offset, size) of each."""
         found: dict[str, tuple[int, int]] = {}
         with disk_errors(self.path, reading=True), self.path.open("rb") as file:
-            end = os.fstat(file.fileno()).st_size
+            end, head = os.fstat(file.fileno()).st_size, file.peek(tarfile.BLOCKSIZE)
+            for magic, program in _COMPRESSORS.items():
+                if head.startswith(magic):  # its files could not be read out of order
+                    raise StoreError(f"{self.path} is compressed: unpack it with {program} -d first")
             while (member := self._header(file)) is not None:
                 if member.isdir() and member.name == "." and not found:  # from `tar -C BACKUP .`
                     continue

@@ -13,6 +13,8 @@ _SCHEME = re.compile(r"([a-zA-Z][a-zA-Z0-9+.-]+)://(.*)", re.DOTALL)
 def open_store(url: str, *, s3_endpoint: str | None = None, s3_instance_role: bool = False) -> Backend:
     """`url` is a directory or s3://BUCKET/PREFIX. Nothing is read or created yet. Raises StoreError."""
     found = _SCHEME.fullmatch(url)
+    if url == "-":
+        raise StoreError("a backup or an archive cannot be piped: name a directory, a .tar file or s3://BUCKET/PREFIX")
     if found is None and url and not url.lower().startswith("s3:"):
         return DirectoryStore(Path(url))
     if found is None or found[1].lower() != "s3":
