@@ -32,6 +32,7 @@ from kvstore.backup.store import (
     NAME,
     READ_BYTES,
     AlreadyExists,
+    Collided,
     FileLock,
     StoreError,
     Upload,
@@ -55,7 +56,8 @@ _METADATA_PROVIDERS = ("iam-role", "container-role")
 _AWS_FILES = {"AWS_SHARED_CREDENTIALS_FILE": "~/.aws/credentials", "AWS_CONFIG_FILE": "~/.aws/config"}
 _PROBE_TEXT = b"kvstore checks with this object that the server honours If-None-Match.\n"
 _EXPIRED = ("ExpiredToken", "InvalidAccessKeyId", "InvalidToken", "TokenRefreshRequired")
-_CONFLICTS = ("PreconditionFailed", "ConditionalRequestConflict")
+_IN_FLIGHT = "ConditionalRequestConflict"
+_CONFLICTS = ("PreconditionFailed", _IN_FLIGHT)
 _UNSUPPORTED = ("NotImplemented", "501", "InvalidArgument", "InvalidRequest", "BadRequest", "400")
 
 _check_lock: ContextVar[Callable[[], None]] = ContextVar("check_lock", default=lambda: None)
@@ -108,8 +110,7 @@ class S3Store:
         except (BotoCoreError, ValueError) as error:
             raise StoreError(f"{self.url()}: {error}") from None
         client.meta.events.register("request-created.s3.PutObject", lambda **_: _check_lock.get()())
-        for operation in "PutObject", "CompleteMultipartUpload":
-            client.meta.events.register(f"needs-retry.s3.{operation}", _retry_conflict)
+        client.meta.events.register("needs-retry.s3.PutObject", _retry_conflict)
         return client
 
     def url(self, name: str = "") -> str:
@@ -257,7 +258,7 @@ class S3Store:
 def _retry_conflict(response: tuple[Any, Any] | None, attempts: int, **_: object) -> float | None:
     """Seconds until the next attempt. A 409 only says that another request was in flight, not who has won."""
     code = "" if response is None else response[1].get("Error", {}).get("Code")
-    return CONFLICT_SECONDS * attempts if code == "ConditionalRequestConflict" and attempts < ATTEMPTS else None
+    return CONFLICT_SECONDS * attempts if code == _IN_FLIGHT and attempts < ATTEMPTS else None
 
 
 def _aws_files() -> list[tuple[int, int, int] | None]:
@@ -363,6 +364,8 @@ class _ObjectUpload:
             found = self._store.head(self._name)
             if found is None and self._replace:
                 raise not_found(self._url) from None
+            if self._parts and _code(error) == _IN_FLIGHT and (found is None or self._replace):
+                raise Collided(f"{self._url}: {error}") from None  # S3 cannot complete this upload any more
             if found is None:
                 raise
             if not self._is_own(found):

@@ -15,7 +15,7 @@ import os
 import re
 import secrets
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from contextlib import AbstractContextManager, contextmanager, suppress
 from pathlib import Path
 from typing import Protocol, Self, runtime_checkable
@@ -36,6 +36,7 @@ RESERVE_FILE_BYTES = 64 * KIB
 _SEGMENT = r"[^./\\\x00-\x1f\ud800-\udfff][^/\\\x00-\x1f\ud800-\udfff]*"
 NAME = re.compile(rf"{_SEGMENT}(/{_SEGMENT})*")
 """A relative path. No part starts with a dot, so a name can neither leave the store nor reach its own files."""
+UPLOADS_MAX = 3  # of one file, if they collide
 
 
 class StoreError(Exception):
@@ -44,6 +45,10 @@ class StoreError(Exception):
 
 class AlreadyExists(StoreError):
     """The name is taken, and the file that has it is unchanged."""
+
+
+class Collided(StoreError):
+    """Another request for the name was in flight, and nothing was stored. The upload must begin again."""
 
 
 class DiskFull(StoreError):
@@ -123,12 +128,23 @@ def not_found(name: str) -> FileNotFoundError:
     return FileNotFoundError(errno.ENOENT, os.strerror(errno.ENOENT), name)
 
 
+def write_file(begin: Callable[[], Upload], blocks: Callable[[], Iterable[bytes]]) -> None:
+    """Upload and commit a file whose contents can be read again."""
+    for attempt in range(1, UPLOADS_MAX + 1):
+        try:
+            with begin() as upload:
+                for data in blocks():
+                    upload.write(data)
+                return upload.commit()
+        except Collided:
+            if attempt == UPLOADS_MAX:
+                raise
+
+
 def put(store: Store, name: str, data: bytes) -> None:
     """Create a small file. Safe to retry: AlreadyExists is raised only if the file has other contents."""
     try:
-        with store.upload(name) as upload:
-            upload.write(data)
-            upload.commit()
+        write_file(lambda: store.upload(name), lambda: [data])
     except AlreadyExists:
         with suppress(FileNotFoundError):
             if b"".join(store.read(name)) == data:

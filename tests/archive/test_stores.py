@@ -25,7 +25,17 @@ from kvstore.backup import store as storage
 from kvstore.backup.encryption import KeyMissing, Keys, NotEncrypted, Tampered, WrongKey
 from kvstore.backup.frames import BackupDamaged
 from kvstore.backup.location import open_store
-from kvstore.backup.store import AlreadyExists, DirectoryStore, EncryptedStore, MemoryStore, StoreError, SubStore, put
+from kvstore.backup.store import (
+    UPLOADS_MAX,
+    AlreadyExists,
+    Collided,
+    DirectoryStore,
+    EncryptedStore,
+    MemoryStore,
+    StoreError,
+    SubStore,
+    put,
+)
 from kvstore.base.limits import MIB
 from tests.archive.s3_server import ACCESS_KEY, SECRET_KEY, imitate, refusal, s3_server, s3_url, use_endpoint  # noqa: F401
 
@@ -418,8 +428,23 @@ def test_a_retry_after_a_lost_response_is_not_a_conflict(bucket, operation, data
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(("operation", "data"), [("PutObject", b"1"), ("CompleteMultipartUpload", LARGE)], ids=len)
-def test_a_conflict_with_a_request_in_flight_is_retried(bucket, operation, data):
+def test_a_multipart_upload_begins_again_after_a_conflict(bucket):
+    completed, conflicts = [], 2 * UPLOADS_MAX - 1
+
+    def conflict(request, **_):
+        completed.append(request.url)
+        return refusal(request, 409, "ConditionalRequestConflict") if len(completed) <= conflicts else None
+
+    bucket.client.meta.events.register("before-send.s3.CompleteMultipartUpload", conflict)
+    with pytest.raises(Collided):
+        put(bucket, "a", LARGE)
+    put(bucket, "a", LARGE)
+    assert (get(bucket, "a"), len(set(completed)), bucket.clean(0)) == (LARGE, conflicts + 1, 0)
+
+
+@pytest.mark.slow
+def test_a_conflict_with_a_request_in_flight_is_retried(bucket):
+    operation, data = "PutObject", b"1"
     conflicts = [(409, "ConditionalRequestConflict")] * (2 * s3.ATTEMPTS - 1)
     assert bucket.has_conditional_writes()
     bucket.client.meta.events.register(
