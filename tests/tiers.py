@@ -20,6 +20,7 @@ MEDIUM_FILES = {
     "api/test_large_documents.py",
     "archive/test_merge.py",
     "archive/test_ownership.py",
+    "archive/test_takeover.py",
     "archive/test_verify.py",
     "backup/test_increments.py",
     "backup/test_limited_restore.py",

@@ -256,6 +256,15 @@ groups:
           description: "Its volume is not mounted, its files were deleted, or a restored copy has taken the archive over."
           runbook: docs/alerts.md#kvstorearchivereplaced
 
+      - alert: KvstoreArchiveShared
+        expr: max by (job) (kvstore_archives_shared) > 0
+        for: 1m
+        labels: {severity: warn}
+        annotations:
+          summary: "Another cluster is writing to this cluster's archive"
+          description: "An old site may have returned after a failover, and be taking writes."
+          runbook: docs/alerts.md#kvstorearchiveshared
+
   # Every node of a host reports the same values.
   - name: kvstore-hosts
     rules:

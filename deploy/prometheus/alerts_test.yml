@@ -400,6 +400,20 @@ tests:
         exp_samples:
           - {labels: '{keyspace="shop"}', value: 1}
 
+  - name: a second writer of an archive is seen although some nodes are outside the meta group
+    interval: 1m
+    input_series:
+      - {series: 'kvstore_archives_shared{job="kvstore",instance="n1"}', values: "0x4 1x10"}
+      - {series: 'kvstore_archives_shared{job="kvstore",instance="n4"}', values: "0x15"}
+    promql_expr_test:
+      - expr: count(ALERTS{alertname="KvstoreArchiveShared",alertstate="firing"})
+        eval_time: 4m
+        exp_samples: []
+      - expr: count(ALERTS{alertname="KvstoreArchiveShared",alertstate="firing"})
+        eval_time: 7m
+        exp_samples:
+          - {labels: '{}', value: 1}
+
   - name: a replaced archive is seen although some nodes are outside the meta group
     interval: 1m
     input_series:

@@ -18,11 +18,12 @@ from jepsen.workloads.failing_bucket import FailingBucket, damage_a_file
 from jepsen.workloads.other_cluster import OtherCluster
 from kvstore.archive import merge
 from kvstore.archive.catalog import NotRestorable
+from kvstore.archive.claim import STEP_BACK_MS_MAX, Superseded
 from kvstore.archive.cluster import Survey
 from kvstore.archive.cuts import HISTORIES
 from kvstore.archive.follower import Follower, Options
 from kvstore.archive.histories import adopted_id, history_at
-from kvstore.archive.ownership import STEP_BACK_MS_MAX, ForeignArchive, Refused, Superseded
+from kvstore.archive.ownership import ForeignArchive, Refused
 from kvstore.archive.view import ArchiveView
 from kvstore.backup.fetch import PieceRequest
 from kvstore.backup.frames import BackupDamaged, Frame

@@ -10,7 +10,7 @@ from collections.abc import AsyncGenerator, Callable
 from typing import Any
 
 from kvstore import __version__
-from kvstore.archive.cluster import Survey
+from kvstore.archive.cluster import Descent, Survey
 from kvstore.archive.cuts import KeyspaceInfo
 from kvstore.backup.fetch import PieceRequest
 from kvstore.backup.frames import Frame, FrameReader, PieceHeader
@@ -42,8 +42,8 @@ class OtherCluster:
     async def survey(self) -> Survey:
         return Survey(self.keyspace.cluster, (self.keyspace,), __version__)
 
-    async def ancestors(self) -> list[str]:
-        return []
+    async def descent(self) -> Descent:
+        return Descent()
 
     def time_ms(self) -> int | None:
         return self._time_ms()

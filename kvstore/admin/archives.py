@@ -11,13 +11,14 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections.abc import Callable, Mapping
+from contextlib import suppress
 
 import msgspec
 
 from kvstore.admin import calls
 from kvstore.admin.access import NodeAccess
 from kvstore.base import documents
-from kvstore.base.errors import Conflict, DamagedRecord, NotFound, NotLeader
+from kvstore.base.errors import Conflict, DamagedRecord, KVError, NotFound, NotLeader
 from kvstore.base.ids import META_SHARD
 from kvstore.base.versions import Feature
 from kvstore.host.driver import HostDriver
@@ -25,22 +26,28 @@ from kvstore.meta.archives import (
     ANCESTORS_KEY,
     ANCESTORS_MAX,
     ARCHIVES_MAX,
+    ORIGINS_KEY,
     RESTORING_KEY,
     ArchiveReport,
+    Origin,
     RestoredFrom,
     archive_key,
     awaiting_follower,
     describe,
     read_ancestors,
     read_archives,
+    read_origins,
     read_restoring,
     updated,
+    with_origins,
 )
 from kvstore.meta.keyspaces import numbers_of, read_keyspaces
 from kvstore.operations import Delete, Put
 from kvstore.state.shard import ShardState
 
 logger = logging.getLogger(__name__)
+
+RETRY_SECONDS = 1.0
 
 
 class ArchiveAdmin:
@@ -63,7 +70,8 @@ class ArchiveAdmin:
         metrics = self._environment.metrics
         metrics.add_gauge("kvstore_archive_cut_age_seconds", lambda: self._gauge(0))
         metrics.add_gauge("kvstore_archive_cut_age_limit_seconds", lambda: self._gauge(1))
-        metrics.add_gauge("kvstore_archives_replaced", self._replaced)
+        metrics.add_gauge("kvstore_archives_replaced", lambda: self._count("replaced_seconds"))
+        metrics.add_gauge("kvstore_archives_shared", lambda: self._count("shared_with"))
 
     # -- on any node -------------------------------------------------------------------------------------------------
 
@@ -74,20 +82,37 @@ class ArchiveAdmin:
 
     async def report(self, report: ArchiveReport) -> None:
         self._require(Feature.LINEAGE if report.prune_error or report.archive else Feature.FAIRNESS)
+        if report.shared_with:
+            self._require(Feature.ORIGINS)
         await self._node.at_leader(META_SHARD, calls.report_archive(report=report))
 
     async def forget(self, location: str) -> None:
         self._require(Feature.FAIRNESS)
         await self._node.at_leader(META_SHARD, calls.forget_archive(location=location))
 
-    async def ancestors(self) -> list[str]:
+    async def ancestors(self) -> documents.Ancestors:
         if not self._environment.cluster_version.allows(Feature.LINEAGE):
-            return []
-        return (await self._node.at_leader(META_SHARD, calls.ancestors())).ancestors
+            return {"clusters": [], "origins": []}
+        answer = await self._node.at_leader(META_SHARD, calls.ancestors())
+        return {"clusters": answer.ancestors, "origins": msgspec.to_builtins(answer.origins)}
 
     async def note_restore(self, restored: RestoredFrom) -> None:
-        self._require(Feature.LINEAGE)
+        self._require(Feature.ORIGINS if restored.origins else Feature.LINEAGE)
         await self._node.at_leader(META_SHARD, calls.note_restore(restored=restored))
+
+    async def note_recovery(self, cluster: str) -> None:
+        """For a recovered node: record that the cluster has begun, unless that is known. Tries until it succeeds.
+
+        The recovery itself cannot, because it leaves a meta group alone that still has its majority.
+        """
+        origin = Origin(cluster, self.time_ms())
+        while True:
+            with suppress(KVError):
+                self._require(Feature.ORIGINS)
+                if all(one["cluster"] != cluster for one in (await self.ancestors())["origins"]):
+                    await self.note_restore(RestoredFrom([], origins=[origin]))
+                return
+            await asyncio.sleep(RETRY_SECONDS)
 
     async def set_restoring(self, keyspace: str, *, restoring: bool) -> None:
         self._require(Feature.LINEAGE)
@@ -118,8 +143,8 @@ class ArchiveAdmin:
             meta.report_damage(error)
             return []
 
-    def _replaced(self) -> dict[str, float]:
-        return {"": sum(row["replaced_seconds"] is not None for row in self._local_rows())}
+    def _count(self, field: str) -> dict[str, float]:
+        return {"": sum(row.get(field) is not None for row in self._local_rows())}
 
     def _gauge(self, field: int) -> dict[str, float]:
         """Each keyspace's age (0) or limit (1), in the archive where it is furthest behind relative to the limit."""
@@ -155,12 +180,16 @@ class ArchiveAdmin:
             logger.info("monitoring the archive at %s", report.location)
 
     async def _ancestors_here(self) -> calls.Ancestors:
-        return calls.Ancestors(read_ancestors(self._meta()))
+        return calls.Ancestors(read_ancestors(self._meta()), read_origins(self._meta()))
 
     async def _note_restore_here(self, *, restored: RestoredFrom) -> None:
         async with self._changing:
-            ancestors = list(dict.fromkeys([*read_ancestors(self._meta()), *restored.clusters]))[-ANCESTORS_MAX:]
-            await self._node.write_meta(Put(0, ANCESTORS_KEY, msgspec.msgpack.encode(ancestors)))
+            if restored.origins:  # first, because an ancestor without one is judged more leniently
+                origins = with_origins(read_origins(self._meta()), restored.origins)
+                await self._node.write_meta(Put(0, ORIGINS_KEY, msgspec.msgpack.encode(origins)))
+            if restored.clusters:
+                ancestors = list(dict.fromkeys([*read_ancestors(self._meta()), *restored.clusters]))[-ANCESTORS_MAX:]
+                await self._node.write_meta(Put(0, ANCESTORS_KEY, msgspec.msgpack.encode(ancestors)))
             if restored.archive is not None and not read_archives(self._meta()):
                 record = awaiting_follower(self._numbers().values(), self._environment.cluster_time.clock.wall_ms())
                 await self._node.write_meta(Put(0, archive_key(restored.archive), msgspec.msgpack.encode(record)))

@@ -23,7 +23,7 @@ from kvstore.base.policy_document import CredentialEntry, TenantEntry
 from kvstore.base.shards import ShardDescriptor
 from kvstore.gossip.member import Member
 from kvstore.host.hashes import POLL_SECONDS, HashProgress, Position
-from kvstore.meta.archives import ArchiveReport, RestoredFrom
+from kvstore.meta.archives import ArchiveReport, Origin, RestoredFrom
 from kvstore.meta.bootstrap import ASK_SECONDS
 from kvstore.meta.members import MemberRecord
 from kvstore.meta.policy import AlarmKind
@@ -322,6 +322,7 @@ class Archives(TypedDict):
 
 class Ancestors(Struct):
     ancestors: list[str]
+    origins: list[Origin] = []
 
 
 @operation(META_SECONDS_MAX, effect=False)

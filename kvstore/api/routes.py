@@ -320,7 +320,7 @@ _CLUSTER = (
           "List the clusters that this one was restored from, and whose archives it may continue.",
           _driver("Ancestors"), _LIST),
     Route("POST /v1/ancestors", Need.ADMIN, lambda api: api.archives.note_restore, "addAncestors",
-          "Record a finished restore.",
+          "Record that a restore has begun or finished.",
           _ok("Ancestors"), _ADMIN, body=_json("RestoredFrom")),
 
     Route("GET /v1/members", Need.MONITOR, lambda api: api.admin.members, "listMembers",

@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import AsyncGenerator
-from dataclasses import dataclass
+from collections.abc import AsyncGenerator, Mapping, Sequence
+from dataclasses import dataclass, field
 from typing import Any, Protocol
 
 from kvstore.archive.cuts import KeyspaceInfo
@@ -21,6 +21,12 @@ class Survey:
     time_offset_ms: int = 0
 
 
+@dataclass(frozen=True, slots=True)
+class Descent:
+    ancestors: Sequence[str] = ()  # the clusters that this one was restored from
+    began_ms: Mapping[str, int] = field(default_factory=dict)  # see `meta.archives.Origin`
+
+
 class Cluster(Protocol):
     """Every call ends within a timeout. Compacted means that a snapshot or its history is permanently lost.
 
@@ -29,8 +35,7 @@ class Cluster(Protocol):
 
     async def survey(self) -> Survey: ...
 
-    async def ancestors(self) -> list[str]:
-        """The clusters that this one was restored from."""
+    async def descent(self) -> Descent: ...
 
     def time_ms(self) -> int | None:
         """The cluster's Unix time, extrapolated from its last answer. None if its nodes are too old to tell it."""

@@ -127,7 +127,7 @@ class ClusterManifest(Document, frozen=True, kw_only=True):
 
     number: Number
     previous: str
-    follower: str  # the id of one run: see `ownership.Claim`
+    follower: str  # the id of one run: see `claim.Claim`
     interval_ms: Milliseconds
     retain_ms: Milliseconds
     only: tuple[str, ...] = ()  # if set, just these keyspaces are archived, without settings and policy

@@ -20,10 +20,12 @@ from typing import Any, TypeVar
 from kvstore.archive import cuts, retention
 from kvstore.archive.audit import OnRead
 from kvstore.archive.catalog import Archive, NotRestorable
+from kvstore.archive.claim import STEP_BACK_MS_MAX, Claim
 from kvstore.archive.cluster import Cluster, Survey
 from kvstore.archive.cuts import CLUSTER, ClusterManifest, IdleRecord, KeyspaceInfo
 from kvstore.archive.histories import history_at
-from kvstore.archive.ownership import STEP_BACK_MS_MAX, Claim, ForeignArchive, Refused, choose_history, is_related
+from kvstore.archive.location import Neighbours, choose_history
+from kvstore.archive.ownership import Refused
 from kvstore.archive.series_writer import REPLACED, Overtaken, SeriesWriter, Shared
 from kvstore.backup.encryption import KeyMismatch
 from kvstore.backup.fetch import Advance, Blocking, Fetcher
@@ -42,7 +44,7 @@ from kvstore.base.versions import ClusterVersion, Feature
 logger = logging.getLogger(__name__)
 
 BLOCKING_CALLS_MAX = 32
-SURVEY_SECONDS_MAX = 45.0  # each survey leaves a sign of life, well within `ownership.SILENCE_MS_MAX`
+SURVEY_SECONDS_MAX = 45.0  # each survey leaves a sign of life, well within `location.SILENCE_MS_MAX`
 RETRY_SECONDS = 1.0  # doubles, up to the interval
 REPEAT_WARNING_SECONDS = 300.0
 CLOCK_WARNING_MS = 1_000
@@ -79,10 +81,11 @@ class Standing:
 
     archive: str = ""  # the id of the history that is written to
     prune_error: str = ""  # why the last attempt to prune failed
+    shared_with: str = ""  # a history at the same location that another cluster is writing
 
 
 class _Closing(Exception):
-    """The history is closed, or must be. The follower starts again."""
+    """The history is closed or must be, or the cluster is another one. The follower starts again."""
 
 
 def _no_progress() -> AbstractContextManager[Advance]:
@@ -133,6 +136,7 @@ class Follower:
         self._endings: dict[str, str] = {}  # why a writer's keyspace is gone
         self._recorded: dict[str, tuple[int, int]] = {}  # the stored IdleRecord
         self._swept: dict[str, int] = {}  # see `retention.prune`
+        self._retentions: dict[str, int] | None = None  # of the history's former owners
         self._present_at = self._loop.time()  # when the archive was last seen
         self._surveyed_ms = 0  # when the cluster last equalled the newest ClusterManifest
 
@@ -151,25 +155,30 @@ class Follower:
 
     def standing(self) -> Standing:
         """Of a started follower. Empty unless the cluster can record it."""
-        return Standing(self._archive.id, self._prune_error) if self._version.allows(Feature.LINEAGE) else Standing()
+        if not self._version.allows(Feature.LINEAGE):
+            return Standing()
+        shared_with = self._neighbours.written if self._version.allows(Feature.ORIGINS) else ""
+        return Standing(self._archive.id, self._prune_error, shared_with)
 
     async def start(self, *, guest: bool = False) -> None:
         """Take over the cluster's history, or create it. Raises any error of the cluster or store, or Refused."""
         cluster, options = self._cluster, self._options
         survey = await cluster.survey()
-        self._version = ClusterVersion(survey.version)
+        self._cluster_id, self._version = survey.cluster, ClusterVersion(survey.version)
         now_ms = cluster.time_ms() or self._clock.wall_ms()
-        store = await choose_history(
-            cluster, survey, self._location, self._blocking, now_ms=now_ms, adopt=options.adopt, guest=guest
+        choice = await choose_history(
+            cluster, survey.cluster, self._location, self._blocking, now_ms=now_ms, adopt=options.adopt, guest=guest
         )
-        claim, shared = self._enter(store, guest=guest)
+        claim, shared = self._enter(choice.history, guest=guest)
         closed: ClusterManifest | None = None
         while True:
             newest = await self._blocking(claim.read)
+            if newest is not None and newest.cluster not in (survey.cluster, choice.takes_from):
+                return await self.start(guest=guest)  # a third cluster has got the history since it was chosen
             if newest is not None and newest.successor:
                 logger.warning("the cluster's clock was set back, so cuts continue in history %s", newest.successor)
                 closed = newest
-                claim, shared = self._enter(history_at(self._location, newest.successor), guest=guest)
+                claim, shared = self._enter(newest.successor, guest=guest)
                 continue
             idle, heads = (
                 await self._blocking(lambda: (self._archive.idle_record(), self._archive.heads()))
@@ -216,7 +225,8 @@ class Follower:
         self._adopt(survey)
         self.is_started, self._present_at = True, self._loop.time()
 
-    def _enter(self, store: Store, *, guest: bool) -> tuple[Claim, Shared]:
+    def _enter(self, history: str, *, guest: bool) -> tuple[Claim, Shared]:
+        store, self._neighbours = history_at(self._location, history), Neighbours(self._location, history)
         cluster, blocking, rate = self._cluster, self._blocking, self._options.bytes_per_second
         self._archive = archive = Archive(store)
         self._claim = claim = Claim(archive, self._rng, guest=guest)
@@ -270,6 +280,7 @@ class Follower:
         tasks.spawn(self._keep_surveying(tasks))
         tasks.spawn(self._keep_renewing())
         tasks.spawn(self._keep_recording())
+        tasks.spawn(self._keep_looking_around())
         tasks.spawn(self._keep_maintaining())
         tasks.spawn(self._keep_checking(LIST_INTERVALS, None))
         tasks.spawn(self._keep_checking(READ_INTERVALS, self._on_read))
@@ -441,6 +452,11 @@ class Follower:
     async def _keep_renewing(self) -> None:
         await keep_renewing(lambda: [writer.pins for writer in self._writers.values()])
 
+    async def _keep_looking_around(self) -> None:
+        while True:
+            await self._try("other histories", partial(self._neighbours.look, self._blocking))
+            await asyncio.sleep(min(self._options.interval, SURVEY_SECONDS_MAX))
+
     async def _keep_recording(self) -> None:
         gathering = min(1.0, self._options.interval / 4)  # lets the keyspaces of one round share a record
         while True:
@@ -519,8 +535,7 @@ class Follower:
             if found and writer and writer.head and writer.wanted < int(found["number"]) <= writer.head.number + 1:
                 writer.wanted = int(found["number"])
         survey = await self._cluster.survey()
-        await self._require_relation(newest, survey)
-        if newest.successor or self._must_close():
+        if survey.cluster != newest.cluster or newest.successor or self._must_close():
             raise _Closing
         try:
             await self._record_cluster(survey)
@@ -575,15 +590,9 @@ class Follower:
 
     # -- the cluster's series
 
-    async def _require_relation(self, newest: ClusterManifest, survey: Survey) -> None:
-        if newest.cluster != survey.cluster and not is_related(newest, survey.cluster, await self._cluster.ancestors()):
-            raise ForeignArchive(f"it belongs to cluster {newest.cluster}, and this is now cluster {survey.cluster}")
-
     async def _record_cluster(self, survey: Survey, *, always: bool = False) -> None:
         """Store a ClusterManifest if it would differ from the newest. Raises AlreadyExists."""
         options, newest = self._options, self._claim.manifest
-        if always and newest is not None:  # another cluster may have created the history since it was chosen
-            await self._require_relation(newest, survey)
         assert options.retain is not None
         shared = self._shared
         shared.retain_ms = int(options.retain * 1_000)
@@ -674,8 +683,11 @@ class Follower:
         return retention.cutoff(now_ms, retain_ms, self._shared.pause)
 
     async def _prune_to(self, retain_ms: int) -> None:
+        if self._retentions is None:
+            self._retentions = await self._blocking(partial(retention.retentions, self._archive, self._cluster_id))
         cutoff_ms = self._cutoff_ms(retain_ms)
-        pruned = await self._blocking(partial(retention.prune, self._archive, cutoff_ms, swept=self._swept))
+        others = {cluster: self._cutoff_ms(own_ms) for cluster, own_ms in self._retentions.items()}
+        pruned = await self._blocking(partial(retention.prune, self._archive, cutoff_ms, others, swept=self._swept))
         if pruned.files:
             logger.info("pruned: cuts=%d files=%d", pruned.cuts, pruned.files)
         if pruned.problems:

@@ -12,11 +12,11 @@ from functools import partial
 from kvstore.archive.catalog import Archive, NoArchive
 from kvstore.archive.cuts import CLUSTER, ClusterManifest, cut_name
 from kvstore.archive.histories import folder_of, histories_in
-from kvstore.archive.ownership import is_followed
+from kvstore.archive.location import is_followed
 from kvstore.backup.encryption import KeyMismatch, Keys, key_id_of
 from kvstore.backup.fetch import Blocking
 from kvstore.backup.frames import BackupDamaged
-from kvstore.backup.store import Backend, EncryptedStore, EncryptedUpload
+from kvstore.backup.store import Backend, EncryptedStore, EncryptedUpload, write_file
 
 _UNREADABLE = (NoArchive, BackupDamaged, KeyMismatch, FileNotFoundError)  # the conversion or the cut reports these
 
@@ -57,10 +57,10 @@ def rekey_file(backend: Backend, name: str, keys: Keys) -> bool:
     try:
         if _key_of(backend, name) == keys.ids[0]:
             return False
-        with EncryptedUpload(backend.replace(name), name, keys) as upload:
-            for data in EncryptedStore(backend, keys).read(name):
-                upload.write(data)
-            upload.commit()
+        write_file(
+            lambda: EncryptedUpload(backend.replace(name), name, keys),
+            partial(EncryptedStore(backend, keys).read, name),
+        )
     except FileNotFoundError:  # pruned meanwhile
         return False
     return True

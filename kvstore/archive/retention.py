@@ -4,13 +4,14 @@ These may run in several processes at once, beside a follower, and be killed at 
 
 Invariant: a series' floor is raised before anything below it is deleted, and only to a base whose files are all there.
 Invariant: a piece above the floor is deleted only if the manifest with its number exists and does not name it.
+Invariant: a cluster's cuts last for its own retention, also after another has taken the archive over.
 Invariant: a clock that jumps forward expires nothing, because the retention does not count the pause that it leaves.
 """
 
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 from contextlib import suppress
 from dataclasses import dataclass, field
 
@@ -104,9 +105,31 @@ def cutoff(now_ms: int, retain_ms: int, pause: Pause) -> int:
     return now_ms - retain_ms - (end_ms - start_ms if now_ms - retain_ms < end_ms else 0)
 
 
-def prune(archive: Archive, cutoff_ms: int, *, dry_run: bool = False, swept: dict[str, int] | None = None) -> Pruned:
+def retentions(archive: Archive, owner: str) -> dict[str, int]:
+    """The last retention, in ms, of each other cluster that has cuts in the archive."""
+    wanted, found = {head.keyspace.cluster for head in archive.heads()} - {owner}, {}
+    for number in reversed(archive.series(CLUSTER).numbers):
+        if not wanted:
+            break
+        with suppress(BackupDamaged, KeyMismatch):  # an earlier manifest of the cluster then stands for it
+            manifest = archive.cluster_manifest(number)
+            if manifest.cluster in wanted:
+                wanted.remove(manifest.cluster)
+                found[manifest.cluster] = manifest.retain_ms
+    return found
+
+
+def prune(
+    archive: Archive,
+    cutoff_ms: int,
+    others: Mapping[str, int] | None = None,
+    *,
+    dry_run: bool = False,
+    swept: dict[str, int] | None = None,
+) -> Pruned:
     """Delete the chains that no time from `cutoff_ms` on needs, and orphaned pieces. Raises NoArchive.
 
+    `others` has the cutoffs of former owners, by cluster. Their cuts stay until both have passed.
     A caller that keeps `swept` spares later calls the search for orphans among the cuts that this one has searched.
     """
     pruned, swept = Pruned(dry_run=dry_run), {} if swept is None else swept
@@ -114,7 +137,7 @@ def prune(archive: Archive, cutoff_ms: int, *, dry_run: bool = False, swept: dic
     for series_id in archive.series_ids(unfinished=True):
         try:
             series = archive.series(series_id)
-            floor = _floor_for(archive, series, cutoff_ms)
+            floor = _floor_for(archive, series, cutoff_ms, others or {})
             _raise_floor(archive, series, floor, pruned)
             _remove_orphans(archive, series, range(max(floor, swept.get(series_id, 0)), series.last + 1), pruned)
             swept[series_id] = series.last
@@ -131,14 +154,15 @@ def prune(archive: Archive, cutoff_ms: int, *, dry_run: bool = False, swept: dic
     return pruned
 
 
-def _floor_for(archive: Archive, series: Series, cutoff_ms: int) -> int:
+def _floor_for(archive: Archive, series: Series, cutoff_ms: int, others: Mapping[str, int]) -> int:
     if not series.numbers:
         return series.floor
     last = archive.cut(series.id, series.last)
-    if last.kind == "end" and last.time_ms <= cutoff_ms and _is_obsolete(archive, last, cutoff_ms):
+    kept_from_ms = min(cutoff_ms, others.get(last.keyspace.cluster, cutoff_ms))
+    if last.kind == "end" and last.time_ms <= kept_from_ms and _is_obsolete(archive, last, cutoff_ms):
         return series.last + 1
     for base in archive.bases(series):
-        if base.time_ms <= cutoff_ms:
+        if base.time_ms <= kept_from_ms:
             stored = set(archive.store.list(f"pieces/{series.id}/{base.number:012}-"))
             if missing := [piece.file for piece in base.pieces if piece.file not in stored]:
                 raise BackupDamaged(f"{missing[0]} is missing")

@@ -249,6 +249,7 @@ _GAUGES: Mapping[str, tuple[str, str]] = {
         "Time since the keyspace last equalled its newest archived cut. Meta group members only.",
     ),
     "kvstore_archive_cut_age_limit_seconds": ("keyspace", "The age above which the archive is behind."),
+    "kvstore_archives_shared": ("", "Locations to which another cluster is writing too. 0 outside the meta group."),
     "kvstore_archives_replaced": (
         "",
         "Locations whose follower no longer writes to the archive that was there. 0 outside the meta group.",

@@ -55,6 +55,7 @@ class Feature(StrEnum):
     LOST_RECORDS = "continuing without a damaged record in a shard's only copy"
     ETCD_LIMITS = "changing an etcd keyspace's limits on transactions and requests"
     MEMBER_URLS = "recording the etcd URLs of members"
+    ORIGINS = "recording when a restore or recovery began, and that an archive has two writers"
 
 
 SINCE: Mapping[Feature, str] = {
@@ -86,6 +87,7 @@ SINCE: Mapping[Feature, str] = {
     Feature.LOST_RECORDS: "0.6.0",
     Feature.ETCD_LIMITS: "0.6.0",
     Feature.MEMBER_URLS: "0.6.0",
+    Feature.ORIGINS: "0.6.0",
 }
 assert set(SINCE) == set(Feature)
 

@@ -1,7 +1,8 @@
 """What archive followers have reported: how recent each keyspace's newest restorable cut is. Pure.
 
 Keys in the system keyspace: `archives/LOCATION`, which only serve monitoring, and `ancestors`: the clusters that this
-one was restored from, whose archives it may continue. `restoring` has the keyspaces whose restore has not finished.
+one was restored from, whose archives it may continue. `origins` says when each restore or recovery began.
+`restoring` has the keyspaces whose restore has not finished.
 
 Invariant: a record holds times, not ages, so an age keeps growing while its follower is silent.
 Invariant: a follower reports ages, so its clock is never compared with a node's.
@@ -18,12 +19,14 @@ import msgspec
 from msgspec import Meta
 
 from kvstore.base import documents
+from kvstore.base.policy_document import UnixMs
 from kvstore.meta.keyspaces import KEYSPACES_MAX
 from kvstore.meta.members import all_items
 from kvstore.state.shard import ShardState
 
 PREFIX = b"archives/"
 ANCESTORS_KEY = b"ancestors"
+ORIGINS_KEY = b"origins"
 RESTORING_KEY = b"restoring"
 ANCESTORS_MAX = 64  # the newest are kept
 PROBLEM_CHARS_MAX = 500
@@ -35,6 +38,7 @@ AGE_LIMIT_INTERVALS = 3
 RESOLUTION_MS = 1_000  # less progress than this is not worth a log entry
 
 Location = Annotated[str, Meta(pattern=r"^[ -~]+$(?!\n)", max_length=LOCATION_CHARS_MAX)]
+ClusterId = Annotated[str, Meta(min_length=1, max_length=64)]
 Printable = Annotated[str, Meta(pattern=r"^[ -~]*$(?!\n)", max_length=PROBLEM_CHARS_MAX)]
 
 
@@ -49,6 +53,7 @@ class ArchiveReport(msgspec.Struct, frozen=True, omit_defaults=True, forbid_unkn
     """Keyspaces that do not exist are ignored.
 
     `archive` is the id in the archive's manifests, and `prune_error` says why old cuts are not being deleted.
+    `shared_with` names a history at the location that another cluster is writing.
     """
 
     location: Location
@@ -56,13 +61,30 @@ class ArchiveReport(msgspec.Struct, frozen=True, omit_defaults=True, forbid_unkn
     keyspaces: Annotated[list[CutAge], Meta(max_length=KEYSPACES_MAX + 1)]
     prune_error: Printable = ""
     archive: Printable = ""
+    shared_with: Printable = ""
 
 
-class RestoredFrom(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """The ids of the clusters whose data was restored. An `archive` is monitored until any follower reports."""
+class Origin(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+    """The latest restore of a cluster's data, or the recovery that gave this cluster its id.
 
-    clusters: Annotated[list[Annotated[str, Meta(min_length=1, max_length=64)]], Meta(max_length=ANCESTORS_MAX)]
+    `began_ms` is its Unix time. `applied` has what it has written besides keys, from the manifest `source`.
+    """
+
+    cluster: ClusterId
+    began_ms: UnixMs
+    source: Annotated[str, Meta(max_length=64)] = ""
+    applied: Annotated[list[documents.RestoredPart], Meta(max_length=3)] = []
+
+
+class RestoredFrom(msgspec.Struct, frozen=True, omit_defaults=True, forbid_unknown_fields=True):
+    """The ids of the clusters whose data was restored. An `archive` is monitored until any follower reports.
+
+    Each of `origins` replaces the one of its cluster. A restore that begins sends only those.
+    """
+
+    clusters: Annotated[list[ClusterId], Meta(max_length=ANCESTORS_MAX)]
     archive: Location | None = None
+    origins: Annotated[list[Origin], Meta(max_length=ANCESTORS_MAX)] = []
 
 
 class NewestCut(msgspec.Struct, array_like=True, frozen=True, gc=False):
@@ -77,6 +99,7 @@ class ArchiveRecord(msgspec.Struct, frozen=True, omit_defaults=True):
     restored: bool = False  # no follower has reported: the cluster was restored from this archive
     archive: str = ""  # the first id that was reported
     replaced_ms: int | None = None  # since when the reports name another
+    shared_with: str = ""
 
 
 _decode = msgspec.msgpack.Decoder(ArchiveRecord).decode
@@ -96,6 +119,17 @@ def read_ancestors(meta: ShardState) -> list[str]:
     """Oldest first."""
     items = all_items(meta, ANCESTORS_KEY, ANCESTORS_KEY + b"\0")
     return [one for item in items for one in msgspec.msgpack.decode(item.value, type=list[str])]
+
+
+def read_origins(meta: ShardState) -> list[Origin]:
+    """Oldest first."""
+    items = all_items(meta, ORIGINS_KEY, ORIGINS_KEY + b"\0")
+    return [one for item in items for one in msgspec.msgpack.decode(item.value, type=list[Origin])]
+
+
+def with_origins(old: Iterable[Origin], new: Iterable[Origin]) -> list[Origin]:
+    by_cluster = {one.cluster: one for one in (*old, *new)}
+    return sorted(by_cluster.values(), key=lambda one: one.began_ms)[-ANCESTORS_MAX:]
 
 
 def read_restoring(meta: ShardState) -> set[int]:
@@ -129,7 +163,12 @@ def updated(
         expected = expected or report.archive
         replaced_ms = None if report.archive == expected else replaced_ms or now_ms
     record = ArchiveRecord(
-        report.interval_seconds, keyspaces, report.prune_error, archive=expected, replaced_ms=replaced_ms
+        report.interval_seconds,
+        keyspaces,
+        report.prune_error,
+        archive=expected,
+        replaced_ms=replaced_ms,
+        shared_with=report.shared_with,
     )
     return None if record == old else record
 
@@ -149,6 +188,7 @@ def describe(location: str, record: ArchiveRecord, names: Mapping[int, str], now
         "prune_error": record.prune_error or None,
         "restored": record.restored,
         "replaced_seconds": None if record.replaced_ms is None else max(0, now_ms - record.replaced_ms) / 1_000,
+        "shared_with": record.shared_with or None,
         "keyspaces": [
             {"name": names[number], "has_cut": one.has_cut, "age_seconds": max(0, now_ms - one.at_ms) / 1_000}
             for number, one in sorted(record.keyspaces.items(), key=lambda item: (item[1].at_ms, item[0]))

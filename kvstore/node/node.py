@@ -287,6 +287,8 @@ class Node:
         add_storage_gauges(self.metrics, stores.log, stores.state, lambda: environment.disk_space)
         add_byte_gauges(self.metrics, host, transport, stores.log, stores.state)
         self._start_cluster_tasks(coordinator, placement_service, membership)
+        if identity.recovered:
+            self._spawn(self.admin.archives.note_recovery(identity.cluster), "recovery-record")
         self._start_disk_tasks(environment, stores, scrubber)
         guard = DuplicateGuard(self.config, self._members, peers, self.clock, membership)
         self._spawn(guard.watch(gossip.claims, boot=environment.boot, started_ms=started_ms), "duplicates")

@@ -11,6 +11,7 @@ import os
 import string
 from collections.abc import Callable, Container, Mapping
 from contextlib import suppress
+from dataclasses import asdict
 from typing import Any
 from urllib.parse import quote
 
@@ -42,7 +43,7 @@ def _report(url: str, interval: float, ages: Mapping[int, float | None], standin
         for number, age in ages.items()
     ]
     report = {"location": location_of(url), "interval_seconds": min(interval, SECONDS_MAX), "keyspaces": cuts}
-    texts = {"archive": standing.archive, "prune_error": standing.prune_error}  # 0.4 refuses these fields
+    texts = asdict(standing)  # empty ones are left out, because older nodes refuse them
     return report | {field: ascii(text)[1:-1][:PROBLEM_CHARS_MAX] for field, text in texts.items() if text}
 
 

@@ -9,7 +9,7 @@ from urllib.parse import quote
 
 import msgspec
 
-from kvstore.archive.cluster import Survey
+from kvstore.archive.cluster import Descent, Survey
 from kvstore.archive.cuts import KeyspaceInfo
 from kvstore.base import documents
 from kvstore.base.errors import NotFound
@@ -43,12 +43,13 @@ class RestCluster(ShardReader):
             )
         return Survey(cluster, keyspaces, routes.get("cluster_version", OLDEST), routes.get("time_offset_ms", 0))
 
-    async def ancestors(self) -> list[str]:
+    async def descent(self) -> Descent:
         try:
             with self._errors():
-                return (await self._rest.get("/v1/ancestors", documents.Ancestors))["clusters"]
+                answer = await self._rest.get("/v1/ancestors", documents.Ancestors)
         except NotFound:  # before 0.5
-            return []
+            return Descent()
+        return Descent(answer["clusters"], {one["cluster"]: one["began_ms"] for one in answer.get("origins", ())})
 
     def _note_time(self, time_ms: int | None) -> None:
         if time_ms is not None:

@@ -7,8 +7,9 @@ Invariant: the chain and the increments of at most one keyspace are in memory or
 from __future__ import annotations
 
 import hashlib
+import time
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from pathlib import Path
 
 from msgspec.structs import replace
@@ -32,6 +33,7 @@ from kvstore.base.policy_document import PolicyDocument
 from kvstore.base.times import format_ms
 from kvstore.meta.desired_state import FACTOR_PREFIX
 from kvstore.remote import failure
+from kvstore.remote.archive_reports import location_of
 from kvstore.remote.failure import CommandFailed
 from kvstore.remote.reporting import ShowProgress, counting, warn
 from kvstore.restore.cuts import (
@@ -70,7 +72,7 @@ def archive_source(
     url: str, location: Store, store: Store, time_ms: int | None, selection: Selection, show: ShowProgress
 ) -> Iterator[Source]:
     """`store` is a history of `location`. Raises CommandFailed, BackupDamaged and the store's errors."""
-    archive = ArchiveView(store, parallel_for(url))
+    archive, began_ms = ArchiveView(store, parallel_for(url)), time.time_ns() // 1_000_000
     try:
         chosen = choose_cuts(archive, time_ms, selection.only)
     except NoArchive:
@@ -79,6 +81,9 @@ def archive_source(
     if not selection.only and (damage := archive.cluster_damage(time_ms)):
         hint = "credentials, limits and settings cannot be read; --only restores the data of keyspaces"
         raise CommandFailed("DAMAGED", damage, hint=hint)
+    if selection.is_full:
+        with suppress(BackupDamaged):  # whatever the clocks say, a write that this restore has seen came before it
+            began_ms = max(began_ms, archive.latest_ms())
     cluster = archive.cluster_at(time_ms)
     whole = _manifest(cluster, chosen)
     manifest = selection.of(whole)
@@ -106,7 +111,11 @@ def archive_source(
         yield Source(
             replace(manifest, pieces=_verified(archive, chosen, contents, show)),
             keyspaces,
+            selection,
+            cluster.checksum,
+            began_ms,
             cuts,
+            location_of(url),
             at=format_ms(at_ms),
             without_policy=selection.without_policy(whole),
             at_resumes=time_ms is not None or selects(archive, at_ms, chosen),

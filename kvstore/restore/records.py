@@ -179,13 +179,11 @@ class KeyspaceRestore:
 
     def _judge(self, found: Item, item: Item | None, *, leased: bool) -> Difference | None:
         """Of a stored record that is not the source's."""
-        if found.mod_revision < self._written_from:
-            return "foreign"
-        if item is not None and leased:
+        if item is not None and leased and found.mod_revision >= self._earliest:
             attached = msgspec.structs.replace(item, mod_revision=found.mod_revision, version=item.version + 1)
             if found == attached:  # attaching the lease was a write
                 return None
-        return "written" if found.mod_revision < self.floor + HEADROOM else "foreign"
+        return "written" if self._written_from <= found.mod_revision < self.floor + HEADROOM else "foreign"
 
     async def begin(self) -> None:
         """After `survey`, if the keyspace existed."""

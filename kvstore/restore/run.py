@@ -17,6 +17,7 @@ import aiohttp
 from kvstore.base import documents
 from kvstore.base.ids import LOCK_KEYSPACE
 from kvstore.base.limits import SCAN_KEYS_MAX
+from kvstore.base.policy_document import PolicyDocument
 from kvstore.base.versions import OLDEST, ClusterVersion, Feature
 from kvstore.client import Client
 from kvstore.operations import Item
@@ -25,9 +26,10 @@ from kvstore.remote.reporting import ShowProgress, counting, note
 from kvstore.remote.rest import Rest
 from kvstore.remote.shard_routes import field_bytes
 from kvstore.restore.keyspaces import check_keyspaces, prepare_keyspaces
+from kvstore.restore.origin import RestoreOrigin
 from kvstore.restore.read_back import ReadBack
 from kvstore.restore.records import KeyspaceRestore, NotEmpty, RestoreRefused, Written
-from kvstore.restore.scope import check_policy, restore_policy, restore_settings, restore_time_offset
+from kvstore.restore.scope import check_policy, restore_policy, restore_settings, restore_time_offset, settings_left_out
 from kvstore.restore.source import Source
 from kvstore.restore.ttls import reset_ttls
 from kvstore.restore.upload import Uploader
@@ -101,6 +103,8 @@ class RestoreRun:
             raise CommandFailed("REFUSED", str(error)) from None
         self._known: dict[str, Any] = {}  # the existing keyspaces, by name
         self._is_empty = False  # the whole cluster
+        self._is_resumed = False
+        self._origin = RestoreOrigin(rest, source)
         self.time_command: str | None = None  # see restore_time_offset
         self.read_back = ReadBack()
 
@@ -115,7 +119,8 @@ class RestoreRun:
         check_keyspaces(source.manifest, self._known)
         await check_policy(self._rest, source.manifest.policy)
         try:
-            if any([await part.survey() for part in self._parts if part.name in self._known]):
+            self._is_resumed = any([await part.survey() for part in self._parts if part.name in self._known])
+            if self._is_resumed:
                 note(f"resuming an earlier restore of this {'archive' if source.at else 'backup'}")
             else:
                 self._is_empty = self._known.keys() <= {LOCK_KEYSPACE, *(part.name for part in self._parts)}
@@ -124,12 +129,14 @@ class RestoreRun:
             hint = "restore into a new cluster or --as another name, or delete the keys with kvctl delete-range"
             raise CommandFailed("REFUSED", str(error), hint=resume + hint) from None
 
-    async def write(self, *, with_settings: bool) -> dict[str, list[str]]:
+    async def write(self) -> dict[str, list[str]]:
         """Returns the names of what was skipped, under the fields of the command's JSON."""
         manifest = self._source.manifest
         self.time_command = await restore_time_offset(self._rest, manifest, is_empty=self._is_empty)
         await prepare_keyspaces(self._rest, manifest, self._known)
         version = ClusterVersion((await self._rest.get("/v1/routes", documents.Routes)).get("cluster_version", OLDEST))
+        if self._source.selection.is_full and version.allows(Feature.ORIGINS):
+            await self._origin.begin(is_resumed=self._is_resumed)
         marked = self._sinks if version.allows(Feature.LINEAGE) else []
         for sink in marked:
             await sink.mark(restoring=True)
@@ -150,7 +157,28 @@ class RestoreRun:
                 await self.read_back.check(part)
         for sink in marked:  # a concurrent restore may have removed the mark
             await sink.mark(restoring=self.read_back.has_failed(sink.keyspace))
-        return {
-            "settings_skipped": await restore_settings(self._rest, manifest) if with_settings else [],
-            "credentials_skipped": await restore_policy(self._rest, manifest.policy),
-        }
+        skipped = {**await self._write_settings(), "credentials_skipped": await self._write_policy()}
+        if self._source.selection.is_full:
+            await self._origin.finish()
+        return skipped
+
+    async def _write_settings(self) -> dict[str, list[str]]:
+        manifest, selection, skipped, left_out = self._source.manifest, self._source.selection, [], []
+        if selection.settings:
+            if self._origin.is_new("settings"):
+                skipped = await restore_settings(self._rest, manifest)
+                await self._origin.note_applied(["settings"])
+        elif selection.is_full:
+            left_out = list(await settings_left_out(self._rest, manifest))
+        return {"settings_skipped": skipped, "settings_left_out": left_out}
+
+    async def _write_policy(self) -> list[str]:
+        policy = self._source.manifest.policy
+        held: dict[documents.RestoredPart, object] = {"credentials": policy.credentials, "limits": policy.tenants}
+        parts = [part for part, entries in held.items() if entries and self._origin.is_new(part)]
+        new = PolicyDocument(
+            policy.credentials if "credentials" in parts else (), policy.tenants if "limits" in parts else ()
+        )
+        skipped = await restore_policy(self._rest, new)
+        await self._origin.note_applied(parts)
+        return skipped

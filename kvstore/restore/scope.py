@@ -2,7 +2,10 @@
 
 from __future__ import annotations
 
+import shlex
+from contextlib import suppress
 from dataclasses import dataclass
+from typing import Any
 
 import msgspec
 from msgspec.structs import replace
@@ -25,6 +28,11 @@ class Selection:
     new_name: str | None
     credentials: bool
     limits: bool
+    settings: bool = False
+
+    @property
+    def is_full(self) -> bool:
+        return not self.only and self.new_name is None
 
     def without_policy(self, manifest: Manifest) -> list[str]:
         """The keyspaces that come back under their names without the grants or limits that `manifest` has."""
@@ -46,7 +54,7 @@ class Selection:
                 message = "--as needs exactly one keyspace; select it with --only"
                 raise CommandFailed("INVALID", message, exit_code=failure.USAGE)
             keyspaces = (replace(keyspaces[0], name=self.new_name),)
-        policy = PolicyDocument() if self.only or self.new_name else manifest.policy
+        policy = manifest.policy if self.is_full else PolicyDocument()
         numbers = {one.number for one in keyspaces}
         return replace(
             manifest,
@@ -113,9 +121,7 @@ async def restore_time_offset(rest: Rest, manifest: Manifest, *, is_empty: bool)
 async def restore_settings(rest: Rest, manifest: Manifest) -> list[str]:
     """Apply settings singly, because this version may not know them all. Returns the rejected names."""
     skipped = []
-    for name, value in manifest.settings.items():
-        if name in (PER_SHARD, RESTORING, TIME_OFFSET):
-            continue
+    for name, value in _placement_settings(manifest).items():
         try:
             await rest.change("PATCH", "/v1/settings", {name: value})
         except CommandFailed as failed:
@@ -124,3 +130,24 @@ async def restore_settings(rest: Rest, manifest: Manifest) -> list[str]:
             note(f"skipped the setting {name} = {value}: {failed.message}")
             skipped.append(name)
     return skipped
+
+
+async def settings_left_out(rest: Rest, manifest: Manifest) -> dict[str, Any]:
+    """The source's settings that the cluster lacks. Warns of them."""
+    wanted = _placement_settings(manifest)
+    with suppress(CommandFailed):  # then all count as lacking
+        for row in (await rest.get("/v1/settings", documents.Settings))["settings"] if wanted else ():
+            if wanted.get(row["name"]) == row["value"]:
+                del wanted[row["name"]]
+    if wanted:
+        changes = shlex.join(f"{name}={_as_argument(value)}" for name, value in wanted.items())
+        warn(f"without --settings, the source's settings are left out; to apply them: kvctl settings set {changes}")
+    return wanted
+
+
+def _as_argument(value: object) -> str:
+    return value if isinstance(value, str) else msgspec.json.encode(value).decode()
+
+
+def _placement_settings(manifest: Manifest) -> dict[str, Any]:
+    return {name: value for name, value in manifest.settings.items() if name not in (PER_SHARD, RESTORING, TIME_OFFSET)}

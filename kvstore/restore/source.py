@@ -5,6 +5,7 @@ Invariant: a source is returned only after everything that it will supply has be
 
 from __future__ import annotations
 
+import time
 from collections.abc import Iterator
 from dataclasses import dataclass, field
 
@@ -26,7 +27,11 @@ from kvstore.restore.scope import Selection
 class Source:
     manifest: Manifest  # of what was selected
     keyspaces: list[KeyspaceSource]
+    selection: Selection
+    checksum: str  # of the manifest that has the settings, credentials and limits
+    began_ms: int  # when the restore began to read it
     cuts: dict[str, dict[str, object]] = field(default_factory=dict)  # by keyspace; only of an archive
+    location: str = ""  # likewise: its name in the cluster
     at: str = ""  # likewise: the time that is restored
     at_resumes: bool = False  # likewise: whether that time, as --at, selects the same cuts again
     clusters: tuple[str, ...] = ()  # likewise: those that it belongs to, besides the manifest's
@@ -53,6 +58,7 @@ class _Pieces:
 
 def backup_source(path: str, store: Store, selection: Selection, show: ShowProgress, *, quiet: bool) -> Source:
     """Raises CommandFailed."""
+    began_ms = time.time_ns() // 1_000_000
     manifest, problems = checked(store, show)
     if problems or manifest is None:
         message = f"{path} is not a valid backup: {problems[0]}"
@@ -66,7 +72,15 @@ def backup_source(path: str, store: Store, selection: Selection, show: ShowProgr
         pieces = [piece for piece in manifest.pieces if piece.header.keyspace == keyspace.number]
         keyspaces.append(KeyspaceSource(keyspace, _Pieces(store, pieces), manifest))
     incomplete = partly_restored(restoring, "use an earlier backup")
-    return Source(manifest, keyspaces, incomplete=incomplete, without_policy=without_policy)
+    return Source(
+        manifest,
+        keyspaces,
+        selection,
+        manifest.checksum,
+        began_ms,
+        incomplete=incomplete,
+        without_policy=without_policy,
+    )
 
 
 def checked(store: Store, show: ShowProgress) -> tuple[Manifest | None, list[str]]:

@@ -68,8 +68,8 @@ report {"report":"r","keyspaces":1} {"full":false,"gone":[],"version":"","snapsh
 archives {} {"archives":[{"location":"/a","interval_seconds":5.0,"age_limit_seconds":300,"keyspaces":[]}]}
 report_archive {"report":{"location":"/a","interval_seconds":5.0,"keyspaces":[{"number":1,"age_seconds":null}]}} {}
 forget_archive {"location":"/a"} {}
-ancestors {} {"ancestors":["c"]}
-note_restore {"restored":{"clusters":["c"],"archive":null}} {}
+ancestors {} {"ancestors":["c"],"origins":[{"cluster":"c","began_ms":1,"source":"5a","applied":["limits"]}]}
+note_restore {"restored":{"clusters":["c"],"archive":"/a"}} {}
 set_restoring {"name":"shop","restoring":true} {}
 operators {} {"operators":[OPERATOR]}
 cancel_operator {"operator":1} OPERATOR

@@ -222,8 +222,9 @@ class FakeArchives:
     async def forget(self, location: str) -> None:
         pass
 
-    async def ancestors(self) -> list[str]:
-        return ["decade"]
+    async def ancestors(self) -> dict[str, Any]:
+        origin = {"cluster": "decade", "began_ms": 1, "source": "5a", "applied": ["limits"]}
+        return {"clusters": ["decade"], "origins": [origin]}
 
     async def note_restore(self, restored: Any) -> None:
         pass

@@ -232,6 +232,7 @@ async def test_each_archive_has_a_line(look: Looker, serve: Sites) -> None:
         archive("/<b>old</b>", 7_200, 301, 5),
         archive("/new", 4, has_cut=False),
         archive("/deleted-keyspaces"),
+        archive("/both", 1) | {"shared_with": "main"},
     ]
     page = await look.open(site.url)
     await says(page, "#archives", "current")
@@ -239,6 +240,8 @@ async def test_each_archive_has_a_line(look: Looker, serve: Sites) -> None:
         "current Continuous backup to s3://backups/kv: the newest cut of k0 is 12s old, the oldest of 2 keyspaces.",
         "behind Continuous backup to /<b>old</b>: the newest cut of k0 is 2h old; 2 keyspaces are behind.",
         "starting Continuous backup to /new: k0 has had no cut for 4s.",
+        "shared Continuous backup to /both: the newest cut of k0 is 1s old. Another cluster is writing there too, in "
+        "history main.",
     ]
     site.admin.archives.rows = []
     await says(page, "#archives", "No continuous backup runs")

@@ -16,7 +16,7 @@ ROOT = "root-token-for-tests"
 MAIN = """
 import sys
 from kvstore.cli.main import kvctl
-from kvstore.cli.rest import Rest
+from kvstore.remote.rest import Rest
 url, closed = Rest.url, sys.argv.pop(1)
 if closed:
     Rest.url = lambda self, _: url(self, closed)

@@ -4,6 +4,7 @@ import asyncio
 import functools
 import itertools
 import random
+import zlib
 from contextlib import asynccontextmanager, suppress
 from dataclasses import dataclass, field
 
@@ -12,7 +13,7 @@ from msgspec.structs import replace
 from jepsen.sim.loop import VirtualLoop
 from kvstore.archive import merge
 from kvstore.archive.catalog import Archive
-from kvstore.archive.cluster import Survey
+from kvstore.archive.cluster import Descent, Survey
 from kvstore.archive.cuts import KeyspaceInfo
 from kvstore.archive.follower import Follower, Options
 from kvstore.archive.verify import verify
@@ -52,7 +53,7 @@ class Keyspace:
 class ModelCluster:
     def __init__(self):
         self.id = "first"
-        self.restored_from = []
+        self.restored_from, self.began_ms = [], {}
         self.version = "0.5.0"
         self.keyspaces = {}
         self.settings = {}
@@ -66,9 +67,9 @@ class ModelCluster:
         self.keyspaces[name] = Keyspace(info)
         return self.keyspaces[name]
 
-    def recover(self, related=True):
+    def recover(self, related=True, new_id="second"):
         self.restored_from = [self.id] if related else []
-        self.id = "second"
+        self.id = new_id
         for keyspace in self.keyspaces.values():
             keyspace.info, keyspace.pins = replace(keyspace.info, cluster=self.id), {}
 
@@ -89,8 +90,8 @@ class ModelCluster:
             self.id, tuple(one.info for name, one in self.keyspaces.items() if name not in self.hidden), self.version
         )
 
-    async def ancestors(self):
-        return self.restored_from
+    async def descent(self):
+        return Descent(self.restored_from, self.began_ms)
 
     def time_ms(self):
         return None
@@ -251,3 +252,13 @@ def in_virtual_time(test):
         assert loop.complaints == []
 
     return run
+
+
+def beside(world, cluster, *, restored_from=()):
+    """Another cluster that is given the same location."""
+    other = World(cluster=cluster, seed=100)
+    other.store = other.files = world.store
+    other.cluster.takes = zlib.crc32(cluster.encode())  # pins are numbered, and must differ between clusters
+    other.cluster.restored_from = list(restored_from)
+    other.shop.put(a=cluster)
+    return other

@@ -6,7 +6,7 @@ from contextlib import AsyncExitStack
 
 import pytest
 
-from kvstore.archive import ownership, retention
+from kvstore.archive import claim, retention
 from kvstore.archive.catalog import Archive
 from kvstore.archive.histories import histories_in
 from kvstore.archive.ownership import Refused
@@ -125,13 +125,13 @@ async def test_a_restored_cluster_continues_the_successor(world):
 @in_virtual_time
 async def test_a_clock_that_keeps_jumping_starts_a_bounded_number_of_histories(world):
     follower = await world.started()
-    for number in range(ownership.HISTORIES_MAX + 2):
+    for number in range(claim.HISTORIES_MAX + 2):
         world.skew_ms -= DAY_MS
         await world.cut(follower, a=str(number))
-    assert len(histories_in(world.store)) == ownership.HISTORIES_MAX
+    assert len(histories_in(world.store)) == claim.HISTORIES_MAX
     with pytest.raises(Refused, match="--at cannot select them"):
         await world.follower().cut()
-    enter(world, f"first-{ownership.HISTORIES_MAX - 1}")
+    enter(world, f"first-{claim.HISTORIES_MAX - 1}")
     assert world.contents()["a"] == str(number)
 
 

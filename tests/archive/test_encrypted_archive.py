@@ -98,7 +98,7 @@ def test_follow_rotate_and_restore(place, request):
 
 @pytest.mark.slow
 def test_a_cut_on_request_keeps_to_the_key_that_the_archive_uses(monkeypatch):
-    monkeypatch.setattr("kvstore.archive.ownership.SILENCE_MS_MAX", 0)  # no follower runs
+    monkeypatch.setattr("kvstore.archive.location.SILENCE_MS_MAX", 0)  # no follower runs
     with ThreadedCluster(1) as cluster:
         ctl = Kvctl(cluster.endpoints[0])
         ctl("archive", "cut", "archive", *key("old"))
@@ -123,7 +123,7 @@ def test_a_file_that_needs_another_key_does_not_hide_damage():
 
 
 def test_rekey_fails_while_any_file_is_away(monkeypatch):
-    monkeypatch.setattr("kvstore.archive.ownership.SILENCE_MS_MAX", 0)  # no follower runs
+    monkeypatch.setattr("kvstore.archive.location.SILENCE_MS_MAX", 0)  # no follower runs
     ctl = Kvctl("127.0.0.1:1")
     for away in ("pieces", "cuts", "pieces/*", "pieces/*/*", "cuts/*/*"):
         shutil.rmtree("archive", ignore_errors=True)
@@ -137,7 +137,7 @@ def test_rekey_fails_while_any_file_is_away(monkeypatch):
 
 
 def test_rekey_leaves_a_nested_archive_alone_and_says_so(monkeypatch):
-    monkeypatch.setattr("kvstore.archive.ownership.SILENCE_MS_MAX", 0)
+    monkeypatch.setattr("kvstore.archive.location.SILENCE_MS_MAX", 0)
     ctl = Kvctl("127.0.0.1:1")
     for url in ("archive", "archive/staging"):
         build(EncryptedStore(open_store(url), Keys([OLD])))

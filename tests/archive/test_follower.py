@@ -7,7 +7,8 @@ import pytest
 
 from kvstore.archive import cuts, retention
 from kvstore.archive.catalog import NoArchive, NotRestorable
-from kvstore.archive.ownership import NotAnArchive, Superseded
+from kvstore.archive.claim import Superseded
+from kvstore.archive.ownership import NotAnArchive
 from kvstore.backup import fetch
 from kvstore.backup.frames import BackupDamaged
 from kvstore.base.errors import Forbidden, KeyspaceSuspended, Unavailable

@@ -2,21 +2,21 @@
 
 import asyncio
 import random
-import zlib
 from unittest.mock import Mock
 
 import pytest
 
 from kvstore.archive import cuts, retention
 from kvstore.archive.catalog import Archive
+from kvstore.archive.claim import Superseded
 from kvstore.archive.histories import histories_in
-from kvstore.archive.ownership import ForeignArchive, NotAnArchive, NotContinued, Superseded
+from kvstore.archive.ownership import ForeignArchive, NotAnArchive, NotContinued
 from kvstore.archive.view import ArchiveView
 from kvstore.backup.scratch import ScratchFailed
 from kvstore.backup.store import DiskFull, StoreError
 from kvstore.base.errors import Unavailable
 from kvstore.base.ids import random_id, recovered_id
-from tests.archive.model_cluster import World, failing, in_virtual_time, running
+from tests.archive.model_cluster import World, beside, failing, in_virtual_time, running
 
 DAY = 86_400
 
@@ -24,16 +24,6 @@ DAY = 86_400
 @pytest.fixture
 def world():
     return World()
-
-
-def beside(world, cluster, *, restored_from=()):
-    """Another cluster that is given the same location."""
-    other = World(cluster=cluster, seed=100)
-    other.store = other.files = world.store
-    other.cluster.takes = zlib.crc32(cluster.encode())  # pins are numbered, and must differ between clusters
-    other.cluster.restored_from = list(restored_from)
-    other.shop.put(a=cluster)
-    return other
 
 
 @in_virtual_time

@@ -143,7 +143,7 @@ def test_a_commit_fails_once_its_lock_is_lost(endpoint, url, monkeypatch, after,
 def test_rekey_takes_the_lock(endpoint, url, monkeypatch, tmp_path):
     old, new = b"o" * 32, b"n" * 32
     (tmp_path / "keys").write_text(f"{new.hex()}\n{old.hex()}")
-    monkeypatch.setattr("kvstore.archive.ownership.SILENCE_MS_MAX", 0)  # no follower runs
+    monkeypatch.setattr("kvstore.archive.location.SILENCE_MS_MAX", 0)  # no follower runs
     build(EncryptedStore(open_store(url), Keys([old])))
     imitate(monkeypatch, (501, "NotImplemented"))
     files = len(open_store(url).list())

@@ -115,6 +115,7 @@ ALERTS = {
     "KvstoreKeyGroupLarge": ("large_group", lambda: having(led={7: GROUP})),
     "KvstoreSlowRequests": ("slow_requests", lambda: counting("slow_requests", 301)),
     "KvstoreArchiveBehind": ("archive_behind", lambda: having(archives=[ARCHIVE])),
+    "KvstoreArchiveShared": ("archive_shared", lambda: having(archives=[{**ARCHIVE, "shared_with": "main"}])),
     "KvstoreArchiveReplaced": ("archive_replaced", lambda: having(archives=[{**ARCHIVE, "replaced_seconds": 0}])),
     "KvstoreNodeRestarted": ("node_restarted", lambda: restarted(900)),
 }

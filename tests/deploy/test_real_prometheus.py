@@ -226,6 +226,15 @@ async def test_an_archive_falls_behind(cluster: LocalCluster, prometheus: Promet
     await cluster.nodes["n2"].admin.archives.forget("/stalled")
 
 
+async def test_an_archive_is_shared(cluster: LocalCluster, prometheus: Prometheus) -> None:
+    archives = cluster.nodes["n1"].admin.archives
+    with expect("KvstoreArchiveShared"):
+        await archives.report(ArchiveReport("/shared", 30, [CutAge(1, 0)], shared_with="main"))
+        await prometheus.wait_firing("KvstoreArchiveShared")
+    await archives.forget("/shared")
+    await prometheus.wait_quiet("KvstoreArchiveShared")
+
+
 async def test_an_archive_is_replaced(cluster: LocalCluster, prometheus: Prometheus) -> None:
     archives = cluster.nodes["n1"].admin.archives
     with expect("KvstoreArchiveReplaced"):

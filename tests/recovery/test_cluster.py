@@ -49,6 +49,12 @@ async def test_one_of_three_continues_and_is_filled_up_again(tmp_path: Path) -> 
             await cluster.add("n4")
             await cluster.until(_holds_everything(cluster, "n4"))
 
+            async def origins():
+                return [one["cluster"] for one in (await cluster.nodes["n4"].admin.archives.ancestors())["origins"]]
+
+            await cluster.until(origins)
+            assert await origins() == [plan.new_cluster]
+
             await asyncio.gather(cluster.start("n2"), cluster.start("n3"))  # a mistake
             old = [cluster.nodes[name] for name in ("n2", "n3")]
             await cluster.until(_leads_something(cluster, ("n2", "n3")))

@@ -36,7 +36,7 @@ class ArchiveEndpoint:
 
     async def ancestors(self, request: web.Request) -> web.Response:
         query_of(request, frozenset())
-        return document(request, documents.Ancestors(clusters=await self._archives.ancestors()))
+        return document(request, await self._archives.ancestors())
 
     async def note_restore(self, request: web.Request) -> web.Response:
         query_of(request, frozenset())

@@ -32,6 +32,7 @@ from kvstore.base.documents.keyspaces import (
     Archive,
     ArchivedKeyspace,
     ArchiveDone,
+    ClusterOrigin,
     InitialSettings,
     Keyspace,
     KeyspaceDeleted,
@@ -42,6 +43,7 @@ from kvstore.base.documents.keyspaces import (
     KeyspaceRecord,
     KeyspaceSettings,
     KeyspaceUsage,
+    RestoredPart,
     RestoreMark,
 )
 from kvstore.base.documents.placement import (
@@ -118,6 +120,7 @@ __all__ = [
     "Caller",
     "Census",
     "ChartPoint",
+    "ClusterOrigin",
     "ConsistencyReport",
     "Credential",
     "Damage",
@@ -181,6 +184,7 @@ __all__ = [
     "ReplicaRemoved",
     "ReplicaStatus",
     "RestoreMark",
+    "RestoredPart",
     "Revoked",
     "Route",
     "RouteBounds",

@@ -1,6 +1,6 @@
 """Keyspaces with their settings and usage, and the archives that follow them."""
 
-from typing import Annotated, NotRequired, TypedDict, get_args
+from typing import Annotated, Literal, NotRequired, TypedDict, get_args
 
 from kvstore.base.documents.fields import Amount, Count, Warned, about, between, one_of, schema, since
 from kvstore.base.limits import ETCD_REQUEST_BYTES_MAX, ETCD_REQUEST_BYTES_MIN, ETCD_TXN_OPERATIONS_MAX
@@ -112,11 +112,25 @@ class Archive(TypedDict):
             since("0.5", "For how long the follower has written to another archive than the first.", always=False),
         ]
     ]
+    shared_with: NotRequired[
+        Annotated[str | None, since("0.6", "A history at the location that another cluster is writing.", always=False)]
+    ]
 
 
 class ArchiveDone(TypedDict):
     location: str
 
 
+RestoredPart = Literal["settings", "credentials", "limits"]
+
+
+class ClusterOrigin(TypedDict):
+    cluster: str
+    began_ms: Annotated[int, about("When the latest restore of its data, or this cluster's recovery, began.")]
+    source: Annotated[str, about("The checksum of the restored manifest.")]
+    applied: Annotated[list[RestoredPart], about("What that restore has written besides the keys.")]
+
+
 class Ancestors(TypedDict):
     clusters: list[str]
+    origins: NotRequired[Annotated[list[ClusterOrigin], since("0.6", always=False)]]

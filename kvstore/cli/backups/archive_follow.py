@@ -13,8 +13,9 @@ from typing import Any
 
 import click
 
+from kvstore.archive.claim import Superseded
 from kvstore.archive.follower import Follower, Options
-from kvstore.archive.ownership import ForeignArchive, NotAnArchive, NotContinued, Refused, Superseded
+from kvstore.archive.ownership import ForeignArchive, NotAnArchive, NotContinued, OwnerSeen, Refused
 from kvstore.archive.rekey import keys_in_use
 from kvstore.backup.fetch import Advance
 from kvstore.backup.store import EncryptedStore, StoreError
@@ -50,6 +51,8 @@ _REFUSAL_HINTS = {
     NotAnArchive: "choose an empty directory or prefix",
     ForeignArchive: "if this cluster replaces that one, run kvctl restore first; otherwise choose another location, "
     "or start a separate history with kvctl archive follow --adopt",
+    OwnerSeen: "a rehearsal needs its own location; if this cluster replaces that one, start a separate history with "
+    "kvctl archive follow --adopt",
     NotContinued: "if this cluster replaces that one, start kvctl archive follow first; a copy for testing needs its "
     "own location",
 }
@@ -97,8 +100,8 @@ async def follow(
     """Archive every keyspace to URL until stopped, and then take a last cut.
 
     URL is a directory or s3://BUCKET/PREFIX. It is either empty, or an archive of this cluster or of one that it was
-    recovered or restored from, which is then continued. A follower that was running on it stops. This needs the admin
-    role; with --only, a read grant on the whole keyspace is enough.
+    recovered or restored from, which is continued unless it was written to since. An earlier follower of this cluster
+    stops. This needs the admin role; with --only, a read grant on the whole keyspace is enough.
     """
     disable_core_dumps()
     if retain is not None and not retain.seconds:

@@ -62,7 +62,9 @@ async def prune(
         # As for a follower, a long pause since the last write does not count. This machine's clock may have caused it.
         now_ms, latest_ms = time.time_ns() // 1_000_000, archive.latest_ms()
         now_ms = latest_ms if now_ms - latest_ms > retention.PAUSE_MS_MIN else now_ms
-        return retention.prune(archive, retention.cutoff(now_ms, retain_ms, newest.pause), dry_run=dry_run)
+        former = retention.retentions(archive, newest.cluster) if retain is None else {}
+        others = {cluster: retention.cutoff(now_ms, ms, newest.pause) for cluster, ms in former.items()}
+        return retention.prune(archive, retention.cutoff(now_ms, retain_ms, newest.pause), others, dry_run=dry_run)
 
     try:
         pruned = await in_daemon_thread(work)

@@ -26,9 +26,7 @@ from kvstore.cli.render import note, print_json, warn
 from kvstore.cli.target import Target, kvctl_command
 from kvstore.etcd_snapshot.reader import valid_metas
 from kvstore.remote import failure
-from kvstore.remote.archive_reports import location_of
 from kvstore.remote.failure import CommandFailed
-from kvstore.remote.rest import Rest
 from kvstore.restore.archive_source import archive_source, is_archive
 from kvstore.restore.run import RESUME_HINT, RestoreRun
 from kvstore.restore.scope import Selection
@@ -87,7 +85,7 @@ async def restore(
     _refuse_etcd_snapshot(path)
     warn_of_ignored_keyspace(target, only)
     begun = time.monotonic()
-    selection = Selection(only, new_name, credentials=not no_credentials, limits=not no_limits)
+    selection = Selection(only, new_name, credentials=not no_credentials, limits=not no_limits, settings=with_settings)
     with ExitStack() as stack:
         store = open_location(path, storage)
         if is_archive(path) and not holds_backup(store):
@@ -105,27 +103,13 @@ async def restore(
             )
             await run.check()
             with _resumable(source, quiet=target.json):
-                skipped = await run.write(with_settings=with_settings)
-            if not only and new_name is None:
-                await _record_ancestors(rest, source, path)
+                skipped = await run.write()
     run.read_back.conclude()
     if source.without_policy:
         warn(f"--only leaves out the backup's grants and limits for {', '.join(source.without_policy)}")
     _print_summary(target, path, source, run, skipped, time.monotonic() - begun)
     if source.incomplete:
         raise source.incomplete
-
-
-async def _record_ancestors(rest: Rest, source: Source, path: str) -> None:
-    """The cluster may now continue the archives of those that it replaces, and warns until a follower does."""
-    clusters = list(dict.fromkeys([source.manifest.cluster, *source.clusters]))
-    try:
-        await rest.change(
-            "POST", "/v1/ancestors", {"clusters": clusters, "archive": location_of(path) if source.at else None}
-        )
-    except CommandFailed as failed:
-        if source.at or failed.code != "NOT_FOUND":  # a node before 0.5
-            warn(f"the cluster has not recorded its origin, so `archive follow` needs --adopt: {failed.message}")
 
 
 def _refuse_etcd_snapshot(path: str) -> None:

@@ -25,6 +25,14 @@ def archives(evidence: Evidence) -> Iterator[Finding]:
                     f"if the new archive is intended: kvctl archive forget {url}",
                 ],
             )
+        if history := archive.get("shared_with"):
+            yield Finding(
+                check="archive_shared",
+                level=WARNING,
+                what=f"another cluster is writing to the archive at {archive['location']}, in history {history}",
+                why="if it is an old site that has returned, both clusters take writes; restores now need --history",
+                next=[f"kvctl archive list {url}", "stop the cluster that is not in use, or give it another location"],
+            )
         if error := archive.get("prune_error"):
             yield Finding(
                 check="archive_not_pruned",

@@ -184,7 +184,7 @@ async def _keyspaces(rest: Rest, evidence: Evidence) -> None:
 
 async def _archives(rest: Rest, evidence: Evidence) -> None:
     if order(evidence.observed.hello["version"]) >= order(SINCE[Feature.FAIRNESS]):  # before it, none exist
-        checks = ("archive_behind", "archive_not_pruned", "archive_replaced")
+        checks = ("archive_behind", "archive_not_pruned", "archive_replaced", "archive_shared")
         evidence.archives = await _get(rest, evidence, "/v1/archives", list[documents.Archive], checks) or []
 
 

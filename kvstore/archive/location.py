@@ -1,0 +1,115 @@
+"""Looks at the histories of a location: which one a cluster may write to, and whether others are being written."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from dataclasses import replace
+from functools import partial
+
+from kvstore.archive import cuts
+from kvstore.archive.catalog import Archive, NoArchive
+from kvstore.archive.cluster import Cluster
+from kvstore.archive.cuts import HISTORIES, ClusterManifest
+from kvstore.archive.histories import FIRST, adopted_id, has_files, histories_in, history_at
+from kvstore.archive.ownership import Choice, Claimant, History, NotAnArchive, choose, is_related, own_history
+from kvstore.backup.encryption import KeyMismatch
+from kvstore.backup.fetch import Blocking
+from kvstore.backup.frames import BackupDamaged
+from kvstore.backup.store import Store
+
+logger = logging.getLogger(__name__)
+
+SILENCE_MS_MAX = 120_000  # without a write for this long, or for its usual lag, a follower is taken to have stopped
+
+
+async def choose_history(
+    cluster: Cluster, cluster_id: str, store: Store, blocking: Blocking, *, now_ms: int, adopt: bool, guest: bool
+) -> Choice:
+    """The history to continue, an empty one, or a closed one whose successor is empty. Raises Refused."""
+    histories, unreadable = await blocking(partial(_read_histories, store))
+    if not histories:
+        if unreadable:
+            raise next(iter(unreadable.values()))
+        if others := await blocking(store.list):
+            if await blocking(partial(has_files, store)):  # another follower has just begun
+                return await choose_history(
+                    cluster, cluster_id, store, blocking, now_ms=now_ms, adopt=adopt, guest=guest
+                )
+            raise NotAnArchive(f"the location is not empty, and holds no archive: it has {others[0]!r}")
+        return Choice(FIRST)
+    if (own := own_history(histories, cluster_id)) is not None:  # this needs no meta leader
+        return Choice(own)
+    for name in (FIRST, adopted_id(cluster_id, histories)):  # these may be this cluster's own
+        if name in unreadable:
+            raise unreadable[name]
+    claimant = Claimant(cluster_id, await cluster.descent(), adopt, guest)
+    archives = {name: Archive(history_at(store, name)) for name in histories}
+    for name, history in histories.items():
+        if is_related(history.newest, cluster_id, claimant.descent.ancestors):
+            archives[name].id = history.newest.archive
+            histories[name] = replace(history, written_ms=await blocking(archives[name].latest_ms))
+    while (choice := choose(histories, claimant)).takes_from:
+        history = histories[choice.history]
+        if not await is_followed(archives[choice.history], history.newest, blocking, now_ms):
+            break
+        histories[choice.history] = replace(history, is_followed=True)
+    if choice.problem:
+        logger.warning("%s, which starts the separate history %s", choice.problem, choice.history)
+    return choice
+
+
+def _read_histories(store: Store) -> tuple[dict[str, History], dict[str, Exception]]:
+    """Open and late ones first; and why the others have no manifest. One history never stops another."""
+    found: dict[str, History] = {}
+    unreadable: dict[str, Exception] = {}
+    for name, files in histories_in(store).items():
+        try:
+            found[name] = History(Archive(files).intact_cluster())
+        except NoArchive:
+            unreadable[name] = NotAnArchive("the location is not empty, and holds no manifest of an archive")
+        except (BackupDamaged, KeyMismatch) as error:
+            unreadable[name] = error
+    order = sorted(found, key=lambda name: (bool(found[name].newest.successor), -found[name].newest.time_ms))
+    return {name: found[name] for name in order}, unreadable
+
+
+async def is_followed(archive: Archive, newest: ClusterManifest, blocking: Blocking, now_ms: int) -> bool:
+    """Whether a follower is writing to the history. If the last write is recent, this waits for another."""
+    archive.id = newest.archive
+    before_ms = await blocking(archive.latest_ms)
+    silence_ms = min(SILENCE_MS_MAX, newest.usual_lag_ms)
+    if (wait_ms := min(silence_ms, before_ms + silence_ms - now_ms)) <= 0:
+        return False
+    logger.info("waiting %.0f s to see whether cluster %s is still being archived", wait_ms / 1_000, newest.cluster)
+    await asyncio.sleep(wait_ms / 1_000)
+    return await blocking(archive.latest_ms) > before_ms
+
+
+class Neighbours:
+    """Notices that another history is being written, by the name of its idle record. So it compares no clocks."""
+
+    def __init__(self, store: Store, own: str) -> None:
+        self._store = store
+        self._own = own
+        self._now = asyncio.get_running_loop().time
+        self._records: dict[str, str] | None = None  # by history, at the last look
+        self._changed: tuple[str, float] | None = None  # the last that was written, and when that was seen
+
+    async def look(self, blocking: Blocking) -> None:
+        records = await blocking(self._newest_records)
+        for name, record in records.items():
+            if self._records is not None and record != self._records.get(name, ""):
+                self._changed = name, self._now()
+        self._records = records
+
+    def _newest_records(self) -> dict[str, str]:
+        others = {FIRST, *self._store.folders(HISTORIES)} - {self._own}
+        listed = {name: history_at(self._store, name).list("idle/") for name in sorted(others)}
+        return {name: max(filter(cuts.IDLE.fullmatch, files), default="") for name, files in listed.items()}
+
+    @property
+    def written(self) -> str:
+        """The id of such a history, or ""."""
+        name, seen_at = self._changed or ("", 0.0)
+        return name if self._now() - seen_at < SILENCE_MS_MAX / 1_000 else ""

@@ -1,0 +1,116 @@
+"""A descendant takes an archive over only if its owner has been silent since the descendant began."""
+
+import asyncio
+import random
+from contextlib import nullcontext
+
+import pytest
+
+from kvstore.archive.histories import histories_in
+from kvstore.archive.ownership import OwnerSeen
+from kvstore.base.ids import random_id, recovered_id
+from tests.archive.model_cluster import World, beside, in_virtual_time, running
+
+HOUR, DAY = 3_600, 86_400
+
+
+def restored(world, name, source="first"):
+    """A cluster whose restore begins now."""
+    copy = beside(world, name, restored_from=[source])
+    copy.cluster.began_ms = {source: world.wall_ms()}
+    return copy
+
+
+@pytest.mark.parametrize("interval", [1, 30, 3_600])
+@pytest.mark.parametrize("pause", [0, 200, 30 * DAY])
+@in_virtual_time
+async def test_a_rehearsal_never_takes_over_whenever_production_pauses(interval, pause):
+    world = World()
+    async with running(world.follower(interval=interval)):
+        await asyncio.sleep(100)
+        copy = restored(world, "copy")
+        await asyncio.sleep(100)
+    await asyncio.sleep(pause)
+    files = dict(world.store.files)
+    with pytest.raises(OwnerSeen, match="after this copy of it was begun"):
+        await copy.started()
+    assert world.store.files == files
+    await copy.started(adopt=True)
+    assert (world.contents()["a"], list(histories_in(world.store))) == ("1", ["main", "copy"])
+
+
+@in_virtual_time
+async def test_a_rehearsal_that_is_quicker_than_the_interval_waits_for_a_sign():
+    world = World()
+    async with running(world.follower()):
+        await asyncio.sleep(100)
+        with pytest.raises(OwnerSeen, match="is still being archived"):
+            await restored(world, "copy").started()
+
+
+@in_virtual_time
+async def test_after_a_loss_the_archive_moves_forward_only():
+    world = World()
+    await world.started()
+    await asyncio.sleep(1)
+    new, slower = restored(world, "new"), restored(world, "slower")
+    await new.started()
+    await asyncio.sleep(DAY)
+    with pytest.raises(OwnerSeen, match="cluster new"):
+        await slower.started()
+    await world.started()  # the old site returns while the new one's follower is stopped
+    assert (world.contents()["a"], list(histories_in(world.store))) == ("new", ["main", "first"])
+
+
+@pytest.mark.parametrize("is_rehearsal", [False, True])
+@in_virtual_time
+async def test_a_recovery_follows_the_rule_also_under_a_running_follower(is_rehearsal):
+    rng = random.Random(1)
+    world = World(cluster=random_id(rng))
+    first, second = world.cluster.id, recovered_id(world.cluster.id, rng)
+    with pytest.raises(OwnerSeen) if is_rehearsal else nullcontext():
+        async with running(world.follower()):
+            await asyncio.sleep(100)
+            world.cluster.recover(related=False, new_id=second)
+            world.cluster.began_ms = {second: world.wall_ms() - 60_000 * is_rehearsal}
+            await asyncio.sleep(200)
+    assert world.archive.cluster_at().cluster == (first if is_rehearsal else second)
+
+
+@in_virtual_time
+async def test_cuts_last_for_the_retention_of_the_cluster_that_stored_them():
+    world = World()
+    await world.started(retain=HOUR)
+    early = await world.cut(await world.started(retain=2 * HOUR), a="2")
+    (last,) = world.archive.heads()
+    new = restored(world, "new")
+    follower = await new.started(retain=60)
+
+    async def run_until(seconds):
+        while world.wall_ms() < early + seconds * 1_000:
+            await new.cut(follower, 250)
+            await follower.maintain()
+        return [span.keyspace.cluster for span in world.archive.spans()]
+
+    assert await run_until(2 * HOUR - 1_000) == ["first", "new"]
+    assert world.contents(last.time_ms)["a"] == "2"
+    assert world.archive.floor(new.shop.info.series) > 1
+    assert await run_until(2 * HOUR + 1_000) == ["new"]
+
+
+@pytest.mark.parametrize("interval", [1, 30, 3_600])
+@in_virtual_time
+async def test_two_clusters_at_one_location_both_say_so_until_one_stops(interval):
+    world = World()
+    other = beside(world, "other")
+    world.cluster.version = other.cluster.version = "0.6.0"
+    async with running(first := world.follower(interval=interval)):
+        await asyncio.sleep(100)
+        assert first.standing().shared_with == ""
+        async with running(second := other.follower(interval=interval, adopt=True)):
+            await asyncio.sleep(100)
+            for _ in range(50):
+                await asyncio.sleep(7)
+                assert (first.standing().shared_with, second.standing().shared_with) == ("other", "main")
+        await asyncio.sleep(170)
+        assert first.standing().shared_with == ""
