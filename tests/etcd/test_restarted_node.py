@@ -7,6 +7,7 @@ import urllib.request
 import pytest
 from prometheus_client.parser import text_string_to_metric_families
 
+from kvstore.admin.tenant_usage import LEASE_BYTES
 from kvstore.node import etcd as node_etcd
 from kvstore.testing.polling import eventually
 from tests.etcd.clients import TIMEOUT_SECONDS, GrpcClient, Refused, to_json
@@ -68,14 +69,14 @@ def holders(cluster, keyspace):
     }
 
 
-def settle(cluster):
-    """Wait until the sizes are exact, and every node has them."""
+def settle(cluster, size):
+    """Wait until every node has the exact size. They may all agree on an earlier one for a while."""
 
     def is_settled():
         nodes = cluster.nodes.values()
         states = [one.state for node in nodes for one in list(node.host.core.replicas.values()) if one.state]
         used = {node.admin.tenants.describe(2)["used_bytes"] for node in nodes}
-        return len(used) == 1 and used.pop() > 0 and not any(one.unflushed_bytes for one in states)
+        return used == {size} and not any(one.unflushed_bytes for one in states)
 
     eventually(is_settled)
 
@@ -91,7 +92,7 @@ def test_reports_are_the_same_after_a_restart_also_while_a_member_is_down(monkey
                 report(cluster, name, lease)  # hashes revision 3 before it is compacted
             client.call("Compact", revision=3)
         cluster._call(cluster.nodes["n1"].admin.tenants.update("etcd", {"quota_bytes": 100}))
-        settle(cluster)
+        settle(cluster, LEASE_BYTES + 4 + len("k") + 1_000)
         groups = holders(cluster, 0), holders(cluster, 2)  # of the meta group, and of the keyspace
         outsiders = {name for name in cluster.nodes if not all(name in group for group in groups)}
         down, insider, *_ = sorted(set(cluster.nodes) - outsiders)
