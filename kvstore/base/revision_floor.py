@@ -1,19 +1,21 @@
 """Where revisions continue after a restore or a recovery, which cannot know those that were issued meanwhile.
 
-The clock gives the floor: it advances by SECOND each second, which is faster than any shard writes. So the floor is
+The clock gives the floor: it advances by SECOND each second, which is more than any shard sustains. So the floor is
 above the revisions of every cluster that has had this data, whichever backup each one began with.
 
 Invariant: a floor is not ahead of the clock unless the data was. A later restore of an older backup could not pass it.
+Invariant: until 2044 the floor is below 10^14, from where etcd clients that use lua-cjson round numbers.
 """
 
 from __future__ import annotations
 
-SECOND = 1 << 20
+SECOND = 1 << 17
+EPOCH_SECONDS = 1_577_836_800  # 2020: early enough to pass two recoveries by releases before 0.6, of 10^13 each
 DISAGREEMENT_MAX = 10**12  # four months of 100,000 writes per second
 
 
 def at_time(time_ms: int) -> int:
-    return time_ms // 1_000 * SECOND
+    return max(0, time_ms // 1_000 - EPOCH_SECONDS) * SECOND
 
 
 def floor_above(revision: int, seen_ms: int, now_ms: int) -> int:

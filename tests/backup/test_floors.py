@@ -2,12 +2,14 @@
 
 import random
 import time
+from datetime import UTC, datetime
 from unittest.mock import Mock
 
 import pytest
 from msgspec.structs import replace
 
 from kvstore.base.revision_floor import DISAGREEMENT_MAX, SECOND, at_time
+from kvstore.base.times import to_ms
 from kvstore.recovery.revisions import raised
 from kvstore.restore.records import (
     GAP_BEFORE_0_6,
@@ -113,9 +115,18 @@ async def test_a_clock_that_is_behind_still_leaves_a_gap(sites):
     assert (await sites.restored(backup)).revision >= revision + DISAGREEMENT_MAX
 
 
+def test_the_floor_passes_earlier_releases_and_has_14_digits_until_2044():
+    assert (
+        2 * 10**13
+        < at_time(to_ms(datetime(2027, 1, 1, tzinfo=UTC)))
+        < at_time(to_ms(datetime(2044, 1, 1, tzinfo=UTC)))
+        < 10**14
+    )
+
+
 def test_a_floor_beyond_exact_json_numbers_is_refused(sites):
     backup = sites.backup(1)
-    sites.now_ms += 300 * 365 * DAY_MS
+    sites.now_ms += 3_000 * 365 * DAY_MS
     with pytest.raises(RestoreRefused):
         sites.restore(backup, Shard())
 
