@@ -77,6 +77,7 @@ async def test_deleting_keys_ends_disk_full(monkeypatch: pytest.MonkeyPatch, cop
 async def test_a_follower_first_applies_the_delete_that_it_has_logged(monkeypatch: pytest.MonkeyPatch) -> None:
     async with LocalCluster(3, flush_interval_ms=50) as cluster, cluster.client() as client:
         await replicated(cluster)
+        await cluster.nodes["n1"].admin.placement.set_settings({"rebalance": False})  # the follower must stay one
         await cluster.nodes["n1"].admin.tenants.update("default", {"history_seconds": 0})
         await fill(cluster)
         node = next(one for one in cluster.nodes.values() if not one.host.core.replicas[2].is_leader)
