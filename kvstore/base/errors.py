@@ -166,6 +166,11 @@ REASONS: Mapping[str, CodeInfo] = {
         meaning="The request needs a release that some member does not run yet.",
         hint="Finish the upgrade, and try again. `kvctl members` shows each node's version.",
     ),
+    "not_active": replace(
+        CODES[Code.UNAVAILABLE],
+        meaning="The cluster is a standby, or was demoted or replaced, so it serves no clients.",
+        hint="Use the active site. `kvctl standby status` shows this cluster's role.",
+    ),
     "invalid_resume_token": replace(
         CODES[Code.INVALID],
         meaning="The resume token is malformed, or belongs to another cluster, keyspace or key range.",
@@ -250,6 +255,10 @@ class ReplicaStopped(Unavailable):
 
 class UpgradePending(Unavailable):
     reason = "upgrade_pending"
+
+
+class NotActive(Unavailable):
+    reason = "not_active"
 
 
 class OnlyCopyDamaged(ReplicaStopped):
@@ -353,7 +362,7 @@ _BY_REASON = {
     (kind.code, kind.reason): kind
     for kind in (
         RateLimited, ShareExceeded, QuotaExceeded, KeyspaceSuspended, InvalidResumeToken, Locked, LeaseNotFound,
-        FenceLost, NoSpaceAlarm, CorruptAlarm, OnlyCopyDamaged, NodeUnhealthy, UpgradePending,
+        FenceLost, NoSpaceAlarm, CorruptAlarm, OnlyCopyDamaged, NodeUnhealthy, UpgradePending, NotActive,
     )
 }  # fmt: skip
 

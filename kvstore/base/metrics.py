@@ -254,6 +254,12 @@ _GAUGES: Mapping[str, tuple[str, str]] = {
         "",
         "Locations whose follower no longer writes to the archive that was there. 0 outside the meta group.",
     ),
+    "kvstore_site_role": ("role", "1 for the cluster's role. Only an `active` cluster serves clients."),
+    "kvstore_standby_lag_seconds": (
+        "keyspace",
+        "Time since the active site's keyspace last equalled the standby's. Meta group members only.",
+    ),
+    "kvstore_standby_lag_limit_seconds": ("", "The lag above which the standby is behind. 0 on other clusters."),
     "kvstore_watches": ("", "Open watches."),
     "kvstore_prepared_transactions": ("", "Transactions and snapshots that hold locks, summed over local replicas."),
     "kvstore_commit_records": ("", "Commit records in local replicas that are not collected yet."),

@@ -56,6 +56,7 @@ class Feature(StrEnum):
     ETCD_LIMITS = "changing an etcd keyspace's limits on transactions and requests"
     MEMBER_URLS = "recording the etcd URLs of members"
     ORIGINS = "recording when a restore or recovery began, and that an archive has two writers"
+    STANDBY = "running a standby, or promoting or demoting a cluster"
 
 
 SINCE: Mapping[Feature, str] = {
@@ -88,6 +89,7 @@ SINCE: Mapping[Feature, str] = {
     Feature.ETCD_LIMITS: "0.6.0",
     Feature.MEMBER_URLS: "0.6.0",
     Feature.ORIGINS: "0.6.0",
+    Feature.STANDBY: "0.6.0",
 }
 assert set(SINCE) == set(Feature)
 

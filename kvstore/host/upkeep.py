@@ -148,7 +148,7 @@ class Upkeep:
             self._open(replica, state, now_ms)
         if state.deletion is not None:  # its steps follow each other without a visit, unless they wait for a flush
             self._is_due(replica, now_ms + 1, now_ms)
-        expires = replica.may_propose and bool(state.timers.elapsed) and not state.holds_expiry
+        expires = replica.may_propose and bool(state.timers.elapsed) and not (state.holds_expiry or state.is_passive)
         if replica.may_propose:
             staged = len(replica.proposals.staged)
             replica.maintainer.configure(state, replica.raw.term)
@@ -191,7 +191,8 @@ class Upkeep:
         replica.countdown.refresh()
         queue = replica.countdown.queue
         is_due = any(at is not None and at <= since_ms for at in (queue.earliest(), queue.read_at()))
-        has_overdue = bool(state.timers.elapsed) and (is_due or replica.maintainer.pending(Expire) > 0)
+        is_timed = bool(state.timers.elapsed) and not state.is_passive
+        has_overdue = is_timed and (is_due or replica.maintainer.pending(Expire) > 0)
         if has_overdue and now_ms < since_ms + OPENING_MS_MAX:
             self._is_due(replica, now_ms + 1, now_ms)
         else:
@@ -310,7 +311,7 @@ class Upkeep:
             return
         if maintainer.pending(ExpireLeases) < EXPIRES_PENDING_MAX and self._is_due(replica, leases.due_at(), now_ms):
             taken, by_grace = leases.take_due(now_ms, EXPIRE_KEYS_MAX)
-            for grace_ms, timers in by_grace.items():
+            for grace_ms, timers in () if state.is_passive else by_grace.items():  # it counts anew once it is active
                 step = ExpireLeases([(key, serial) for _, key, serial in timers], grace_ms)
                 maintainer.stage(state, step, partial(leases.countdown.queue.put_back, timers))
             self._work_left -= LEASE_COST * taken
@@ -318,5 +319,7 @@ class Upkeep:
 
     def _checkpoint(self, replica: Replica, state: ShardState, countdown: Countdown, now_ms: int) -> None:
         maintainer = replica.maintainer
+        if state.is_passive:
+            return
         if not maintainer.pending(Checkpoint) and self._is_due(replica, countdown.checkpoint_at(), now_ms):
             maintainer.stage(state, Checkpoint(countdown.plane, *countdown.measure()))

@@ -41,6 +41,7 @@ from kvstore.operations.keys import (
     TxnDone,
 )
 from kvstore.operations.leases import LeaseMutation, LeaseRead, LeaseResult
+from kvstore.operations.mirror import Mirror
 from kvstore.operations.past import PastRead, PastResult
 from kvstore.operations.snapshots import (
     ChangePin,
@@ -73,6 +74,7 @@ Mutation = (
     | TimedRestore
     | Import
     | TimedImport
+    | Mirror
     | Incr
     | SetTtl
     | TwoPhaseOperation

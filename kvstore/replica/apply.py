@@ -174,6 +174,7 @@ class Applier:
         own: ProposedEntry | None,
     ) -> None:
         environment, releases, deletion = replica.environment, state.locks.releases, state.deletion
+        epoch = state.site_epoch
         began_ms = environment.clock.boot_ms() if own is not None and _is_heavy(own, state) else None
         try:
             if replica.log.identity.losses and replica.losses.affects(entry.index):
@@ -193,6 +194,8 @@ class Applier:
             replica.confirm_stamp()
         environment.work.upkeep_wanted[replica.group] = None
         timers, lease_timers = state.timers, state.leases.timers
+        if state.site_epoch != epoch and not state.is_passive:  # its timers have stood still
+            replica.count_anew(state)
         if timers.changed or timers.measured:
             replica.countdown.follow(replica.log.known_at(entry.index))
         if lease_timers.changed or lease_timers.measured:

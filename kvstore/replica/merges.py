@@ -50,10 +50,13 @@ def apply_merge_step(
                 source = hand_over(replica, step, index)
                 if source is None:
                     return False
+            epochs = {state.site_epoch, source.state.site_epoch if source and source.state else state.site_epoch}
             outcome = state.apply_commit_merge(index, term, stamp, step, source.state if source is not None else None)
             if source is not None:
                 replica.countdown.absorb(step.source.start, source.countdown)
                 replica.lease_clock.absorb(step.source.start, source.lease_clock)
+                if len(epochs) > 1:  # one half was still passive
+                    replica.count_anew(state)
                 _retire_source(source, replica)
     replica.stamps.on_applied(state.stamp, replica.environment.clock.boot_ms(), state.corrected.stamp)
     result = "refused" if outcome is not None else "done"

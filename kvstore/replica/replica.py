@@ -612,11 +612,15 @@ class Replica:
         self.state = state
         self.on_event(Event.DAMAGE_GONE)
         self.note_locks()
+        self.count_anew(state)
+        self.stamps.on_applied(state.stamp, self.environment.clock.boot_ms(), state.corrected.stamp)
+        self.learn_membership()
+
+    def count_anew(self, state: ShardState) -> None:
+        """Forget what this replica has counted, and continue the timers from the ages that the state records."""
         self.countdown = Countdown(state.timers, self.environment.clock, self.environment.timer_pool)
         self.lease_clock = LeaseClock(state, self.environment)
         self.environment.work.upkeep_wanted[self.group] = None
-        self.stamps.on_applied(state.stamp, self.environment.clock.boot_ms(), state.corrected.stamp)
-        self.learn_membership()
 
     # -- stopping ---------------------------------------------------------------------------------------------------
 

@@ -47,6 +47,8 @@ class StateHash:
             self._sha.update(msgspec.msgpack.encode(state.deletion.stored()))
         if state.corrected.stamp:
             self._sha.update(msgspec.msgpack.encode(state.corrected))
+        if state.site_epoch:
+            self._sha.update(msgspec.msgpack.encode(state.site_epoch))
         self._view = store.open_view(SnapshotHeader(shard.id, state.image(), shard.start, shard.end))
         self._records = iter(self._view)
 

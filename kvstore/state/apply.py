@@ -20,6 +20,7 @@ from typing import Final
 from kvstore.base.errors import Code
 from kvstore.base.limits import KEY_BYTES_MAX, KEYSPACE_PREFIX_BYTES, LONG_KEY_BYTES_MAX
 from kvstore.base.shards import ShardDescriptor, keyspace_prefix, user_bounds
+from kvstore.base.site import is_passive
 from kvstore.operations import (
     Batch,
     BatchDone,
@@ -97,6 +98,7 @@ class Executor:
         "end",
         "expired",
         "fresh_bytes",
+        "is_passive",
         "leases",
         "limits",
         "locks",
@@ -105,6 +107,7 @@ class Executor:
         "revision",
         "rules",
         "settings",
+        "site_epoch",
         "stamp",
         "start",
         "store",
@@ -136,6 +139,8 @@ class Executor:
         self.corrected = NEVER_CORRECTED
         self.rules = 0  # see maintenance.RULES_0_4
         self.deletion: Deletion | None = None  # the large delete in progress
+        self.site_epoch = 0  # see mirror.py
+        self.is_passive = False  # follows from the epoch; apply asks for every write
         self.follow(descriptor)
 
     @property
@@ -158,6 +163,9 @@ class Executor:
         if revision > self.revision:
             self.uncounted += revision - self.revision
             self.revision = revision
+
+    def enter_epoch(self, epoch: int) -> None:
+        self.site_epoch, self.is_passive = epoch, is_passive(epoch)
 
     def begin_entry(self, stamp: int) -> None:
         assert not self._undo
@@ -399,6 +407,11 @@ class Executor:
             return self.is_locked(home)
         return any(type(one) is LeasedPut and one.lease == lease for one in self.deletion.intents)
 
+    def place(self, key: bytes, record: Record, ttl_ms: int) -> None:
+        """Store another cluster's record under a full key. It takes no revision, so the caller ends the history."""
+        self._note(key, record.value, self.store.put(key, record))
+        self._time(key, ttl_ms)
+
     def put_internal(self, key: bytes, record: Record) -> None:
         """Write a record of storage/planes as part of the entry."""
         self._undo.append((key, self.store.put(key, record)))
@@ -570,9 +583,7 @@ class Executor:
             old = self.store.get(key)
             if old is not None and old.mod_revision >= item.mod_revision:
                 continue
-            record = Record(item.value, item.mod_revision, item.create_revision, item.version)
-            self._note(key, item.value, self.store.put(key, record))
-            self._time(key, ttl_ms)
+            self.place(key, Record(item.value, item.mod_revision, item.create_revision, item.version), ttl_ms)
         if self.settings is not None and len(self._undo) > written:
             # Records with old revisions cannot be events. A new revision without history ends every earlier position.
             self.raise_revision(self.revision + 1)

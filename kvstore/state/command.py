@@ -20,6 +20,7 @@ from kvstore.base.limits import LONG_KEY_BYTES_MAX, SESSION_BYTES, Limits
 from kvstore.base.shards import ShardDescriptor
 from kvstore.operations import Batch, DeleteRange, Mutation, Put, Restore, Txn, decode_mutations
 from kvstore.operations.etcd import CompactTo, NestedTxn, Update, steps_of
+from kvstore.operations.mirror import Keys, Mirror
 from kvstore.operations.snapshots import ChangePin
 from kvstore.operations.two_phase import TWO_PHASE, Prepare
 from kvstore.state.maintenance import Step
@@ -233,6 +234,11 @@ def _check_keys(operation: Mutation) -> None:
     elif isinstance(operation, Restore):
         for item in operation.records:
             _check_key(item.key)
+    elif isinstance(operation, Mirror):
+        if max(len(operation.key), len(operation.end)) > LONG_KEY_BYTES_MAX:
+            raise DamagedRecord("entry has a range with a bound that is too long")
+        for key in operation.part.keys() if isinstance(operation.part, Keys) else ():
+            _check_key(key)
     elif isinstance(operation, DeleteRange | ChangePin):
         if len(operation.start) > LONG_KEY_BYTES_MAX or len(operation.end) > LONG_KEY_BYTES_MAX:
             raise DamagedRecord("entry has a range with a bound that is too long")

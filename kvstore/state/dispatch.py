@@ -17,6 +17,7 @@ from kvstore.operations import (
 from kvstore.operations.etcd import CompactTo, EtcdMutation, NestedTxn
 from kvstore.operations.imports import Import
 from kvstore.operations.leases import LeaseMutation
+from kvstore.operations.mirror import Mirror
 from kvstore.operations.snapshots import ChangePin
 from kvstore.operations.traits import Priority, footprint, priority
 from kvstore.operations.two_phase import TWO_PHASE, Prepare
@@ -30,6 +31,7 @@ from kvstore.state.history_reads import compacted
 from kvstore.state.large_delete import holds_write, meets_lock
 from kvstore.state.locks import LOCKED, wanted_by
 from kvstore.state.maintenance import RULES_0_4
+from kvstore.state.mirror import NOT_ACTIVE, execute_mirror, is_for_passive
 from kvstore.state.nested import execute_nested
 from kvstore.state.participant import Participant
 from kvstore.state.pins import PIN_IN_SESSION
@@ -44,6 +46,8 @@ def dispatch(executor: Executor, sessions: Sessions, recorder: Recorder, operati
     """The caller passes an operation whose result is `nested.SPREAD` on to `large_delete.begin`."""
     if not executor.covers(operation):
         return STALE_ROUTE
+    if executor.is_passive and not is_for_passive(operation):
+        return NOT_ACTIVE
     if executor.locks.parts:
         if meets_lock(executor, operation):
             return LOCKED
@@ -66,6 +70,8 @@ def dispatch(executor: Executor, sessions: Sessions, recorder: Recorder, operati
         return executor.leases.execute(operation)
     if isinstance(operation, Import):
         return execute_import(executor, operation)
+    if isinstance(operation, Mirror):
+        return execute_mirror(executor, operation)
     if isinstance(operation, ChangePin):
         return PIN_IN_SESSION  # ShardState handles the others
     return executor.execute(operation)

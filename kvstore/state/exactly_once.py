@@ -92,7 +92,7 @@ class ExactlyOnce:
             return self._refuse_all(session, decoded, STALE_ROUTE)
         answers = session.answers
         low = session.low
-        locked = executor.locks.parts
+        locked = executor.locks.parts or executor.is_passive
         log = executor.log
         results: list[Result] = []
         for operation in decoded.operations:

@@ -90,6 +90,7 @@ class Keys(Protocol):
     stamp: int
     rules: int
     settings: Settings | None
+    is_passive: bool
 
     def is_locked(self, key: bytes) -> bool: ...
     def may_attach(self, home: bytes, lease: int) -> bool: ...
@@ -306,6 +307,25 @@ class Leases:
         if timer is not None and timer.duration_ms == HELD_MS and (found := self.at(home)) is not None:
             self.timers.start(home, min(remaining_ms, found.ttl_ms), self._shard.stamp)
 
+    def grant_mirrored(self, lease: int, ttl_ms: int, owner: str) -> None:
+        """Make it a live lease of a standby. It keeps its list."""
+        found = self.at(home := self._home(lease))
+        wanted = Lease(lease, ttl_ms, owner, listed=found.listed if found else 0, swept=found.swept if found else 0)
+        if found != wanted:
+            self._put(LEASES + home, wanted.encode())
+            self._renew(home, wanted)
+
+    def expect(self, lease: int) -> None:
+        """Before a mirrored key is listed. A cut may have keys of an ended lease, so it starts with the least TTL."""
+        if self._covers(home := self._home(lease)) and self.at(home) is None:
+            self.grant_mirrored(lease, 1, "")
+
+    def end_mirrored(self, home: bytes) -> None:
+        """Its keys stay until a later cut deletes them, or the shard becomes active."""
+        lease = self.at(home)
+        assert lease is not None, "a timer has outlived its lease"
+        self._end(home, lease)
+
     def _renew(self, home: bytes, lease: Lease) -> int:
         if lease.graces:
             lease.graces = 0
@@ -359,6 +379,8 @@ class Leases:
 
     def _delete_local_keys(self, home: bytes, lease: Lease) -> int:
         """Delete this shard's keys on the list's first page at one revision, or none of them if one is locked."""
+        if self._shard.is_passive:
+            return 0
         if not lease.listed or self._examined >= ENTRY_KEYS_MAX or self._deleted_bytes >= ETCD_REVISION_BYTES_MAX:
             return 0
         start, end = LEASES + home + b"\0", LEASES + group_end(home)

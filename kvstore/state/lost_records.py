@@ -33,6 +33,7 @@ from kvstore.operations.clipping import contains
 from kvstore.operations.etcd import Range, Remove, Update
 from kvstore.operations.imports import Import
 from kvstore.operations.leases import DeleteLeased, ForgetKeys, GrantLease, RenewLease, RevokeLease
+from kvstore.operations.mirror import Mirror
 from kvstore.operations.two_phase import TWO_PHASE, Prepare
 from kvstore.state.command import DecodedWrite, Maintain
 from kvstore.state.data import ShardData
@@ -276,7 +277,9 @@ def needs(operation: Mutation, key: bytes) -> bool:
 
 
 def _uses_lease(step: traits.Step) -> bool:
-    return isinstance(step, GrantLease | RenewLease | LeasedPut) or (isinstance(step, Update) and step.lease != 0)
+    return isinstance(step, GrantLease | RenewLease | LeasedPut | Mirror) or (
+        isinstance(step, Update) and step.lease != 0
+    )
 
 
 def _reads(step: traits.Step, key: bytes) -> bool:
@@ -284,7 +287,7 @@ def _reads(step: traits.Step, key: bytes) -> bool:
         return step.key == key and (step.previous or step.value is None or step.lease is None)
     if isinstance(step, Remove) and not step.previous:
         return False
-    if isinstance(step, (Put, Delete, DeleteRange, DeleteLeased, *TWO_PHASE)):
+    if isinstance(step, (Put, Delete, DeleteRange, DeleteLeased, Mirror, *TWO_PHASE)):
         return False
     return _covers(step, key)
 

@@ -139,6 +139,7 @@ class ShardState:
         self._executor.settings, self._executor.rules = meta.settings, meta.rules
         self._executor.deletion = meta.deletion
         self._executor.corrected = meta.corrected or NEVER_CORRECTED
+        self._executor.enter_epoch(meta.site_epoch)
         self.leases = self._executor.leases = Leases(store, self._executor, meta.leases)
         self.locks = self._executor.locks
         self.locks.absorb(meta.locks)
@@ -219,6 +220,15 @@ class ShardState:
     def deletion(self) -> Deletion | None:
         """The large delete in progress. Until it ends, the stored records belong to no revision."""
         return self._executor.deletion
+
+    @property
+    def site_epoch(self) -> int:
+        return self._executor.site_epoch
+
+    @property
+    def is_passive(self) -> bool:
+        """Whether it refuses writes and holds its timers; see mirror.py."""
+        return self._executor.is_passive
 
     @property
     def holds_expiry(self) -> bool:
@@ -310,6 +320,7 @@ class ShardState:
             return [[STALE_ROUTE] * len(decoded.operations) for decoded in writes]
         executor, recorder, once = self._executor, self._recorder, self._once
         settings, rules, deletion, corrected = executor.settings, executor.rules, executor.deletion, executor.corrected
+        epoch = executor.site_epoch
         if stamp < self.stamp:
             stamp = self.stamp
         executor.begin_entry(stamp)
@@ -326,6 +337,7 @@ class ShardState:
             executor.roll_back()
             executor.settings, executor.rules, executor.deletion = settings, rules, deletion
             executor.corrected = corrected
+            executor.enter_epoch(epoch)
             self._sessions.roll_back()
             recorder.roll_back()
             raise
@@ -377,6 +389,8 @@ class ShardState:
             elif isinstance(step, CorrectTime):
                 if step.corrections.last.stamp > self.corrected.corrections.last.stamp:
                     self._executor.corrected = step
+            elif self.is_passive:
+                pass  # it was staged before the timers were held
             elif self.holds_expiry and isinstance(step, Expire | ExpireLeases):
                 pass  # the leader repeats it afterwards
             elif isinstance(step, ExpireLeases):
@@ -441,6 +455,7 @@ class ShardState:
             locks=self.locks.split(user_bounds(right)[0]),
             rules=self.rules,
             corrected=self._stored_correction,
+            site_epoch=self.site_epoch,
         )
         members = conf_to_tuple(first_members(right))
         image = ShardImage(FOUNDING_INDEX, FOUNDING_TERM, members, encode_meta(meta))
@@ -518,6 +533,7 @@ class ShardState:
         executor = self._executor
         executor.settings = max(filter(None, (self.settings, source.settings)), default=None)
         executor.rules = max(self.rules, source.rules)
+        executor.enter_epoch(max(self.site_epoch, source.site_epoch))
         executor.corrected = max(self.corrected, source.corrected, key=lambda one: one.order)
         if ages_from := self.corrected.stamp:
             horizon = max(half._sessions.horizon(half.stamp) for half in (self, source))
@@ -672,6 +688,7 @@ class ShardState:
             pins_paused=self._pins_paused,
             deletion=self.deletion,
             corrected=self._stored_correction,
+            site_epoch=self.site_epoch,
         )
         conf_state = conf_to_tuple(self.conf_state)
         blocks = () if self.history is None else self.history.blocks()

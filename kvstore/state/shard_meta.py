@@ -98,6 +98,7 @@ class ShardMeta(msgspec.Struct, array_like=True, frozen=True, forbid_unknown_fie
     pins_paused: bool = False  # the leader has changed since `stamp`
     deletion: Deletion | None = None  # the large delete in progress
     corrected: CorrectTime | None = None  # the last one that took effect
+    site_epoch: int = 0  # see mirror.py
 
 
 _FIELDS_ALWAYS = ShardMeta.__struct_fields__.index("merging")

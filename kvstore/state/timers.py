@@ -139,6 +139,11 @@ class Timers:
         self.elapsed = elapsed + after(self.elapsed, upto)
         self.measured = True
 
+    def set_age(self, age_ms: int) -> None:
+        """Record that every timer has run for this long. Only for a passive shard, whose replicas are not counting."""
+        if self.elapsed:
+            self.elapsed = (Span(0, self.serial, 0, -age_ms),)
+
     def absorb(self, other: Timers) -> None:
         self.serial = max(self.serial, other.serial)
         self.elapsed = loosest(self.elapsed, other.elapsed)

@@ -80,6 +80,7 @@ from kvstore.base.documents.shards import (
     ShardReplica,
     Split,
 )
+from kvstore.base.documents.sites import SiteChanged, Standby, StandbyKeyspace
 from kvstore.base.documents.status import (
     Alive,
     Damage,
@@ -198,7 +199,10 @@ __all__ = [
     "Shard",
     "ShardMap",
     "ShardReplica",
+    "SiteChanged",
     "Split",
+    "Standby",
+    "StandbyKeyspace",
     "Status",
     "StoreTime",
     "TimeCorrection",

@@ -46,6 +46,7 @@ class Routes(TypedDict):
     cluster_version: NotRequired[Annotated[str, since("0.5")]]
     time_ms: NotRequired[Annotated[Count, since("0.5")]]
     time_offset_ms: NotRequired[int]
+    role: NotRequired[Annotated[str, about("The cluster's role, unless it is active.")]]
     shards: list[Route]
     nodes: list[NodeAddress]
 
