@@ -19,7 +19,7 @@ from kvstore.admin import calls
 from kvstore.admin.access import NodeAccess
 from kvstore.base import documents
 from kvstore.base.errors import Conflict, DamagedRecord, KVError, NotFound, NotLeader
-from kvstore.base.ids import META_SHARD
+from kvstore.base.ids import LOCK_KEYSPACE, META_SHARD
 from kvstore.base.versions import Feature
 from kvstore.host.driver import HostDriver
 from kvstore.meta.archives import (
@@ -42,6 +42,7 @@ from kvstore.meta.archives import (
     with_origins,
 )
 from kvstore.meta.keyspaces import numbers_of, read_keyspaces
+from kvstore.meta.policy import read_site
 from kvstore.operations import Delete, Put
 from kvstore.state.shard import ShardState
 
@@ -57,7 +58,7 @@ class ArchiveAdmin:
         self._host = host
         self._environment = host.environment
         self._node = node
-        self._numbers = numbers
+        self._all_numbers = numbers
         self._changing = asyncio.Lock()
         self.handlers = [
             calls.archives.handled_by(self._list_here),
@@ -128,6 +129,10 @@ class ArchiveAdmin:
         """An older meta leader does not know the operations."""
         self._environment.cluster_version.require(feature)
 
+    def _numbers(self) -> dict[str, int]:
+        """Of the keyspaces that an archive can have."""
+        return {name: number for name, number in self._all_numbers().items() if name != LOCK_KEYSPACE}
+
     def _rows(self, meta: ShardState) -> list[documents.Archive]:
         names = {number: name for name, number in self._numbers().items()}
         now_ms = self._environment.cluster_time.clock.wall_ms()
@@ -165,6 +170,8 @@ class ArchiveAdmin:
 
     async def _report_here(self, *, report: ArchiveReport) -> None:
         async with self._changing:
+            if read_site(self._meta()).role != "active":  # its follower only waits
+                return
             records = read_archives(self._meta())
             old = records.get(report.location)
             if old is None and len(records) >= ARCHIVES_MAX:

@@ -21,6 +21,7 @@ from kvstore.base import documents
 from kvstore.base.limits import DEFRAG_SECONDS_MAX, SNAPSHOT_SECONDS_MAX
 from kvstore.base.policy_document import CredentialEntry, TenantEntry
 from kvstore.base.shards import ShardDescriptor
+from kvstore.base.site import SiteChange
 from kvstore.gossip.member import Member
 from kvstore.host.hashes import POLL_SECONDS, HashProgress, Position
 from kvstore.meta.archives import ArchiveReport, Origin, RestoredFrom
@@ -337,6 +338,10 @@ def ancestors() -> Ancestors: ...
 def note_restore(*, restored: RestoredFrom) -> None: ...
 @operation(META_SECONDS_MAX)
 def set_restoring(*, name: str, restoring: bool) -> None: ...
+@operation(META_SECONDS_MAX, effect=False)
+def site() -> documents.Standby: ...
+@operation(3 * META_SECONDS_MAX)
+def change_site(*, change: SiteChange) -> documents.SiteChanged: ...
 
 
 # -- the store's time ------------------------------------------------------------------------------------------------

@@ -23,7 +23,7 @@ from kvstore.admin.peer_api import PeerClient
 from kvstore.admin.policy import PolicyAdmin
 from kvstore.base import documents
 from kvstore.base.errors import Conflict, Invalid, KVError, NotFound, NotLeader, Unavailable
-from kvstore.base.ids import DEFAULT_KEYSPACE_NAME, META_SHARD
+from kvstore.base.ids import DEFAULT_KEYSPACE_NAME, LOCK_KEYSPACE, META_SHARD
 from kvstore.base.policy_document import ETCD_LIMITS
 from kvstore.base.versions import Feature
 from kvstore.host.driver import HostDriver
@@ -39,7 +39,7 @@ from kvstore.meta.keyspaces import (
     read_keyspaces,
     take_next_number,
 )
-from kvstore.meta.policy import Tenant, read_policy
+from kvstore.meta.policy import Policy, Tenant, read_policy, read_site
 from kvstore.meta.policy_edits import new_tenant, settings_of
 from kvstore.meta.shard_ids import take_next
 from kvstore.operations import Batch, Cas
@@ -205,10 +205,16 @@ class KeyspaceAdmin:
         if factor is not None:
             setting = f"{FACTOR_PREFIX}{number}"
             writes.append(Cas(0, setting_key(setting), encode_setting(checked_setting(setting, factor)), 0))
-        if tenant == Tenant():
+        is_exempt = name == LOCK_KEYSPACE and read_site(state).role != "active"
+
+        def edit(old: Policy) -> Policy:
+            site = replace(old.site, locks=number) if is_exempt else old.site
+            return replace(old, tenants={**old.tenants, number: tenant}, site=site)
+
+        if tenant == Tenant() and not is_exempt:
             await self._node.write_meta(Batch(0, [*writes]))
         else:
-            await self._policy.change(lambda old: replace(old, tenants={**old.tenants, number: tenant}), writes)
+            await self._policy.change(edit, writes)
         logger.info("created keyspace %s (number %d) with shard %d", name, number, shard)
         return record
 

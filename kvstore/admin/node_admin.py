@@ -37,6 +37,7 @@ from kvstore.admin.renewal_backlog import RenewalBacklog
 from kvstore.admin.retention import Retention
 from kvstore.admin.rpc import AdminCall, Dispatcher, R
 from kvstore.admin.shards import ShardAdmin
+from kvstore.admin.sites import SiteAdmin
 from kvstore.admin.status import NodeStatus
 from kvstore.admin.store_time import StoreTimeAdmin
 from kvstore.admin.tenant_reports import TenantReports
@@ -103,6 +104,7 @@ class NodeAdmin:
         router.attach_directory(self.keyspaces)
         self.backups = ShardBackups(host)
         self.archives = ArchiveAdmin(host, self, router.keyspaces.numbers)
+        self.sites = SiteAdmin(host, self, router, self.policy)
         self.credentials = CredentialAdmin(environment, self, self.policy, self.keyspaces)
         self.merges = MergeAdmin(host, self)
         self.consistency = ConsistencyAdmin(host, peers, self.at_leader)
@@ -194,6 +196,7 @@ class NodeAdmin:
             *self.keyspaces.handlers,
             *self.observation.handlers,
             *self.archives.handlers,
+            *self.sites.handlers,
         ]
         return Dispatcher(handlers)
 

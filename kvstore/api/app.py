@@ -35,6 +35,7 @@ from kvstore.api.rest.placement import PlacementEndpoint
 from kvstore.api.rest.ranges import RangeEndpoint
 from kvstore.api.rest.restore import RestoreEndpoint
 from kvstore.api.rest.snapshots import SnapshotEndpoint
+from kvstore.api.rest.standby import StandbyEndpoint
 from kvstore.api.rest.tokens import TokenEndpoint
 from kvstore.api.rest.txn import TxnEndpoint
 from kvstore.api.rest.watch import WatchEndpoint
@@ -85,7 +86,7 @@ def build_app(
     refusals, in_flight = RefusalPace(), InFlight()
     streams = StreamEndpoint(
         service, limits=limits, metrics=metrics, node=node_name, cluster=cluster_id, refusals=refusals, now=now,
-        memory=memory, long_work=long_work,
+        memory=memory, long_work=long_work, sites=admin.sites,
     )  # fmt: skip
     access = None if authenticator is None else AccessControl(authenticator, service)
     around = edge(metrics=metrics, fatal=fatal, in_flight=in_flight, guard=guard, access=access, now=now)
@@ -116,20 +117,23 @@ def build_app(
         placement=PlacementEndpoint(admin.placement, bodies=bodies),
         keyspaces=KeyspaceEndpoint(admin.keyspaces, admin.tenants, bodies=bodies),
         archives=ArchiveEndpoint(admin.archives, bodies=bodies),
+        standby=StandbyEndpoint(admin.sites, limits=limits, bodies=bodies),
         tokens=TokenEndpoint(admin.credentials, bodies=bodies),
         streams=streams,
         events=EventsEndpoint(service, admin, node_name=node_name, cluster_id=cluster_id, writes=dashboard_writes),
         openapi=partial(_serve_description, limits),
     )
     app.on_shutdown.extend((endpoints.events.close, endpoints.backup.close, endpoints.watch.close))
-    _add_routes(app.router, endpoints, limits)
-    app.add_routes(extra_routes)
+    _add_routes(app.router, endpoints, limits, extra_routes)
     return app
 
 
-def _add_routes(router: web.UrlDispatcher, endpoints: Endpoints, limits: Limits) -> None:
+def _add_routes(
+    router: web.UrlDispatcher, endpoints: Endpoints, limits: Limits, extra: Iterable[web.AbstractRouteDef]
+) -> None:
     for route in ROUTES.values():
         _add_route(router, route, route.handler(endpoints), limits)
+    router.add_routes(extra)
 
 
 def _add_route(router: web.UrlDispatcher, route: Route, handler: Handler, limits: Limits) -> None:

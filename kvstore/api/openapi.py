@@ -141,6 +141,7 @@ def _admin_parameters() -> Json:
         },
         "ofMember": _query("member", {"type": "string", "pattern": NAME_PATTERN}, "Relay the request to this member."),
         "partial": _query("partial", {"type": "boolean"}, "Succeed if the node can read from any shard."),
+        "active": _query("active", {"type": "boolean"}, "Fail unless the cluster serves clients."),
         "dryRun": _query("dry_run", {"type": "string", "enum": ["true", "false"]}, "Only check the request."),
         "timeOffset": _query(
             "offset_ms",

@@ -26,6 +26,7 @@ from kvstore.api.rest.placement import PlacementEndpoint
 from kvstore.api.rest.ranges import RangeEndpoint
 from kvstore.api.rest.restore import RestoreEndpoint
 from kvstore.api.rest.snapshots import SnapshotEndpoint
+from kvstore.api.rest.standby import StandbyEndpoint
 from kvstore.api.rest.tokens import TokenEndpoint, whoami
 from kvstore.api.rest.txn import TxnEndpoint
 from kvstore.api.rest.watch import WatchEndpoint
@@ -63,6 +64,7 @@ class Endpoints:
     placement: PlacementEndpoint
     keyspaces: KeyspaceEndpoint
     archives: ArchiveEndpoint
+    standby: StandbyEndpoint
     tokens: TokenEndpoint
     streams: StreamEndpoint
     events: EventsEndpoint
@@ -322,6 +324,19 @@ _CLUSTER = (
     Route("POST /v1/ancestors", Need.ADMIN, lambda api: api.archives.note_restore, "addAncestors",
           "Record that a restore has begun or finished.",
           _ok("Ancestors"), _ADMIN, body=_json("RestoredFrom")),
+    Route("GET /v1/standby", Need.MONITOR, lambda api: api.standby.status, "getStandby",
+          "Show the cluster's role, and a standby's lag in each keyspace.",
+          _driver("Standby"), _LIST),
+    Route("PATCH /v1/standby", Need.ADMIN, lambda api: api.standby.change, "changeRole",
+          "Change the cluster's role, or a standby's credentials, limits and keyspaces. For kvctl standby.",
+          _ok("SiteChanged"), _ADMIN, body=_json("SiteChange"), changes_credentials=True),
+    Route("POST /v1/standby", Need.ADMIN, lambda api: api.standby.report, "reportStandby",
+          "Record the progress of a standby's applier.",
+          _ok("SiteChanged"), _ADMIN, body=_json("SiteChange"), periodic=True),
+    Route("POST /v1/standby/{keyspace}", Need.ADMIN, lambda api: api.standby.mirror, "mirror",
+          "Apply part of a cut, or a change of role, in one shard. For kvctl standby.",
+          _ok("Restored", "The shard's revision, and the key at which to continue."), _WRITE,
+          "keyspace timeout", body={MSGPACK: {"schema": {}}}, periodic=True),
 
     Route("GET /v1/members", Need.MONITOR, lambda api: api.admin.members, "listMembers",
           "List members and their states.",
@@ -457,7 +472,7 @@ _NODE = (
           _ok("Health", "Alive."), ()),
     Route("GET /readyz", Need.NOTHING, lambda api: api.admin.readyz, "readyz",
           "Check that the node can commit and read.",
-          _ok("Ready", "Ready."), (Code.INVALID, Code.UNAVAILABLE, Code.TIMEOUT), "partial"),
+          _ok("Ready", "Ready."), (Code.INVALID, Code.UNAVAILABLE, Code.TIMEOUT), "partial active"),
     Route("GET /openapi.json", Need.IDENTITY, lambda api: api.openapi, "openapi",
           "This document.",
           _media("OpenAPI.", {JSON: {}}), ()),

@@ -15,7 +15,7 @@ from typing import NoReturn, Protocol
 
 import aiohttp
 
-from kvstore.base.errors import Forbidden, Invalid, Unauthenticated
+from kvstore.base.errors import Forbidden, Invalid, NotActive, Unauthenticated
 from kvstore.base.limits import KIB, MIB, STREAM_REPLY_BYTES_MAX
 from kvstore.client.credentials import Credentials, InvalidCredentials, TLSError, tls_problem
 from kvstore.client.network.tcp import ClosingConnector
@@ -195,6 +195,11 @@ async def _check_upgrade(request: aiohttp.ClientRequest, send: aiohttp.ClientHan
             if TLS_REQUIRED.encode() in await response.content.read(4 * KIB):
                 raise TLSError("the node requires TLS: use https:// and the cluster's CA file")
         raise ConnectionLost("the node refused the stream: HTTP 400")
+    if response.status == 503:
+        async with response:
+            is_inactive = NotActive.reason.encode() in await response.content.read(4 * KIB)
+        cause = ", because its cluster is a standby or was demoted" if is_inactive else ""
+        raise ConnectionLost(f"the node refused the stream: HTTP 503{cause}")
     return response
 
 

@@ -13,13 +13,14 @@ Invariant: a location's first archive is expected until it is forgotten. Young c
 from __future__ import annotations
 
 from collections.abc import Container, Iterable, Mapping
-from typing import Annotated
+from typing import Annotated, TypeVar
 
 import msgspec
 from msgspec import Meta
 
 from kvstore.base import documents
 from kvstore.base.policy_document import UnixMs
+from kvstore.base.site import PROBLEM_CHARS_MAX
 from kvstore.meta.keyspaces import KEYSPACES_MAX
 from kvstore.meta.members import all_items
 from kvstore.state.shard import ShardState
@@ -29,7 +30,6 @@ ANCESTORS_KEY = b"ancestors"
 ORIGINS_KEY = b"origins"
 RESTORING_KEY = b"restoring"
 ANCESTORS_MAX = 64  # the newest are kept
-PROBLEM_CHARS_MAX = 500
 ARCHIVES_MAX = 16  # every scrape visits each archive's keyspaces
 LOCATION_CHARS_MAX = 256
 SECONDS_MAX = 10**9
@@ -37,6 +37,7 @@ AGE_LIMIT_SECONDS_MIN = 300  # outlasts a restart of the follower or of a node
 AGE_LIMIT_INTERVALS = 3
 RESOLUTION_MS = 1_000  # less progress than this is not worth a log entry
 
+T = TypeVar("T")
 Location = Annotated[str, Meta(pattern=r"^[ -~]+$(?!\n)", max_length=LOCATION_CHARS_MAX)]
 ClusterId = Annotated[str, Meta(min_length=1, max_length=64)]
 Printable = Annotated[str, Meta(pattern=r"^[ -~]*$(?!\n)", max_length=PROBLEM_CHARS_MAX)]
@@ -115,16 +116,19 @@ def read_archives(meta: ShardState) -> dict[str, ArchiveRecord]:
     return {item.key.removeprefix(PREFIX).decode(): _decode(item.value) for item in items}
 
 
+def _read_list(meta: ShardState, key: bytes, kind: type[list[T]]) -> list[T]:
+    found = meta.get(key)
+    return [] if found is None else msgspec.msgpack.decode(found.value, type=kind)
+
+
 def read_ancestors(meta: ShardState) -> list[str]:
     """Oldest first."""
-    items = all_items(meta, ANCESTORS_KEY, ANCESTORS_KEY + b"\0")
-    return [one for item in items for one in msgspec.msgpack.decode(item.value, type=list[str])]
+    return _read_list(meta, ANCESTORS_KEY, list[str])
 
 
 def read_origins(meta: ShardState) -> list[Origin]:
     """Oldest first."""
-    items = all_items(meta, ORIGINS_KEY, ORIGINS_KEY + b"\0")
-    return [one for item in items for one in msgspec.msgpack.decode(item.value, type=list[Origin])]
+    return _read_list(meta, ORIGINS_KEY, list[Origin])
 
 
 def with_origins(old: Iterable[Origin], new: Iterable[Origin]) -> list[Origin]:
@@ -134,8 +138,7 @@ def with_origins(old: Iterable[Origin], new: Iterable[Origin]) -> list[Origin]:
 
 def read_restoring(meta: ShardState) -> set[int]:
     """The keyspaces' numbers. Some may have been deleted."""
-    items = all_items(meta, RESTORING_KEY, RESTORING_KEY + b"\0")
-    return {one for item in items for one in msgspec.msgpack.decode(item.value, type=list[int])}
+    return set(_read_list(meta, RESTORING_KEY, list[int]))
 
 
 def updated(
@@ -179,12 +182,16 @@ def awaiting_follower(existing: Iterable[int], now_ms: int) -> ArchiveRecord:
     return ArchiveRecord(AGE_LIMIT_SECONDS_MIN / AGE_LIMIT_INTERVALS, keyspaces, restored=True)
 
 
+def age_limit_seconds(interval_seconds: float) -> float:
+    return max(AGE_LIMIT_SECONDS_MIN, AGE_LIMIT_INTERVALS * interval_seconds)
+
+
 def describe(location: str, record: ArchiveRecord, names: Mapping[int, str], now_ms: int) -> documents.Archive:
     """A row of GET /v1/archives. `names` are the keyspaces that exist, and the oldest cut comes first."""
     return {
         "location": location,
         "interval_seconds": record.interval_seconds,
-        "age_limit_seconds": max(AGE_LIMIT_SECONDS_MIN, AGE_LIMIT_INTERVALS * record.interval_seconds),
+        "age_limit_seconds": age_limit_seconds(record.interval_seconds),
         "prune_error": record.prune_error or None,
         "restored": record.restored,
         "replaced_seconds": None if record.replaced_ms is None else max(0, now_ms - record.replaced_ms) / 1_000,

@@ -1,7 +1,7 @@
 """The access policy: credentials and tenant limits, stored as records of the meta group. The corrections of the
-store's time travel with it, since every node needs them too.
+store's time and the cluster's role travel with it, since every node needs them too.
 
-Keys of the system keyspace: `policy/credentials/NAME`, `policy/tenants/NUMBER`, `policy/time` and `policy/version`.
+Keys of the system keyspace, under `policy/`: `credentials/NAME`, `tenants/NUMBER`, `time`, `site` and `version`.
 
 Invariant: every change rewrites `policy/version` in the same batch, by compare-and-set. That key's revision is the
            policy's version, so a higher version is always the newer policy.
@@ -26,6 +26,7 @@ from kvstore.base.limits import (
     MIB,
 )
 from kvstore.base.policy_document import Kind
+from kvstore.base.site import Site
 from kvstore.base.time_corrections import UNCORRECTED, Corrections
 from kvstore.meta.members import all_items
 from kvstore.operations import Batch, Cas, Delete, Get, Put
@@ -35,6 +36,7 @@ from kvstore.state.shard import ShardState
 POLICY_BYTES_MAX = 2 * MIB  # every node holds the whole policy, and fetches it in one response
 _VERSION_KEY = b"policy/version"
 _TIME_KEY = b"policy/time"
+_SITE_KEY = b"policy/site"
 _CREDENTIALS = b"policy/credentials/"
 TENANTS_PREFIX = b"policy/tenants/"
 
@@ -101,6 +103,7 @@ class Policy(msgspec.Struct, frozen=True):
     credentials: dict[str, Credential] = {}  # by name
     tenants: dict[int, Tenant] = {}  # by keyspace number
     corrections: Corrections = UNCORRECTED
+    site: Site = Site()
 
 
 def hash_token(token: str) -> bytes:
@@ -113,6 +116,11 @@ def policy_version(meta: ShardState) -> int:
     return 0 if found is None else found.mod_revision
 
 
+def read_site(meta: ShardState) -> Site:
+    found = meta.get(_SITE_KEY)
+    return Site() if found is None else msgspec.msgpack.decode(found.value, type=Site)
+
+
 def read_policy(meta: ShardState) -> Policy:
     def records(prefix: bytes) -> dict[str, bytes]:
         return {item.key[len(prefix) :].decode(): item.value for item in all_items(meta, prefix, prefix[:-1] + b"0")}
@@ -123,6 +131,7 @@ def read_policy(meta: ShardState) -> Policy:
         {name: msgspec.msgpack.decode(data, type=Credential) for name, data in records(_CREDENTIALS).items()},
         {int(number): msgspec.msgpack.decode(data, type=Tenant) for number, data in records(TENANTS_PREFIX).items()},
         UNCORRECTED if time is None else msgspec.msgpack.decode(time.value, type=Corrections),
+        read_site(meta),
     )
 
 
@@ -140,9 +149,10 @@ def policy_change(old: Policy, new: Policy) -> Batch:
     return Batch(0, writes)
 
 
-def _records(policy: Policy) -> Mapping[bytes, Credential | Tenant | Corrections]:
+def _records(policy: Policy) -> Mapping[bytes, Credential | Tenant | Corrections | Site]:
     return {
         **({_TIME_KEY: policy.corrections} if policy.corrections.made else {}),
+        **({_SITE_KEY: policy.site} if policy.site.epoch else {}),
         **{_CREDENTIALS + name.encode(): one for name, one in policy.credentials.items()},
         **{TENANTS_PREFIX + b"%d" % number: one for number, one in policy.tenants.items()},
     }

@@ -2,6 +2,9 @@
 
 A port is bound at startup but accepts only once the node has rejoined (etcd_rejoin.py), or after HOLD_SECONDS. Early
 clients therefore wait, or use another node, instead of getting an error or outdated data.
+
+A cluster that is not active keeps no connection: etcd's clients spread their calls over all that are open, and do not
+repeat a write that one of them refuses.
 """
 
 from __future__ import annotations
@@ -96,7 +99,7 @@ class NodeEtcd:
     async def start(self, parts: NodeParts) -> None:
         """Build the servers. The caller then runs `open_listeners` and `urls.run`."""
         config, metrics, memory = self._config, self._metrics, parts.memory
-        self._keyspaces = parts.admin.keyspaces
+        self._keyspaces, sites = parts.admin.keyspaces, parts.admin.sites
         own = own_urls(config, self.sockets)
         parts.admin.advertise_etcd(own)
         self.urls = EtcdUrls(config.name, own, parts.gossip, parts.peers, parts.admin.member_records)
@@ -142,7 +145,9 @@ class NodeEtcd:
             self.runners.append(runner)
             grpc = GrpcServer(endpoint, metrics, parts.fatal)
             self._exits.push_async_callback(grpc.close)
-            self._held[address] = EtcdSite(runner, listener, grpc, http2)
+            self._held[address] = EtcdSite(runner, listener, grpc, http2, lambda: sites.site.role == "active")
+            sites.on_inactive(runner.dismiss_connections)
+        sites.on_inactive(http2.dismiss_connections)
         self._exits.push_async_callback(self._close)
 
     def _snapshots(self, parts: NodeParts, availability: Availability) -> Snapshots:

@@ -10,7 +10,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from kvstore.base.errors import Forbidden, KeyspaceSuspended
+from kvstore.base.errors import Forbidden, KeyspaceSuspended, NotActive
 from kvstore.base.ids import SYSTEM_KEYSPACE
 from kvstore.operations import Mutation, ReadOperation
 from kvstore.operations.snapshots import RenewSnapshot, TakeSnapshot
@@ -50,7 +50,9 @@ class Gate:
         if not forwarded:
             try:
                 self.tenants.admit(keyspace, operations, write=write)
-            except KeyspaceSuspended:  # an administrator can still back it up, which needs a snapshot
+            except (KeyspaceSuspended, NotActive):  # an administrator can still back it up, which needs a snapshot
                 pins_only = all(isinstance(one, TakeSnapshot | RenewSnapshot) for one in operations)
                 if not pins_only or (self.authorizer is not None and not self.authorizer.may_back_up(caller, keyspace)):
+                    raise
+                if self.tenants.is_standby:  # it may be between two cuts
                     raise

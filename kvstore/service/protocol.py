@@ -17,11 +17,13 @@ from kvstore.base.limits import DEADLINE_MS_DEFAULT
 from kvstore.base.long_work import Slices
 from kvstore.base.policy_document import NewCredential, PolicyDocument
 from kvstore.base.shards import Route, ShardDescriptor
+from kvstore.base.site import Site, SiteChange
 from kvstore.base.time_corrections import Corrections
 from kvstore.base.versions import Feature
 from kvstore.meta.archives import ArchiveReport, RestoredFrom
 from kvstore.meta.policy import Access, Alarm
-from kvstore.operations import Mutation, ReadOperation, Result
+from kvstore.operations import Mutation, ReadOperation, Restored, Result
+from kvstore.operations.mirror import Mirror
 from kvstore.service.authenticator import Caller
 from kvstore.service.watch.watcher import Sink, Watcher
 from kvstore.storage.protocol import ShardImage
@@ -331,6 +333,22 @@ class Archives(Protocol):
         """Unix time by the majority of the nodes' clocks."""
 
 
+class Sites(Protocol):
+    """Implemented by `admin.sites`. Each coroutine raises KVError."""
+
+    @property
+    def site(self) -> Site:
+        """As far as this node knows."""
+
+    def on_inactive(self, callback: Callable[[], None]) -> None:
+        """Call it whenever this node learns a policy in which the cluster is not active."""
+
+    async def describe(self) -> documents.Standby: ...
+    async def change(self, change: SiteChange) -> documents.SiteChanged: ...
+    async def mirror(self, keyspace: str, operation: Mirror, *, timeout_ms: int) -> Restored:
+        """No grant, limit or suspension applies, so the caller must have the admin role."""
+
+
 class Admin(Protocol):
     """What the administrative endpoints ask of the node. Each raises KVError."""
 
@@ -351,6 +369,8 @@ class Admin(Protocol):
     def backups(self) -> Backups: ...
     @property
     def archives(self) -> Archives: ...
+    @property
+    def sites(self) -> Sites: ...
 
     def status(self) -> documents.Status: ...
     async def members(self, *, seconds: float | None = None) -> list[documents.Member]:

@@ -1,4 +1,4 @@
-"""Enforces each keyspace's suspension, alarms, storage quota and rate limit on the node that received the request.
+"""Enforces the cluster's role and each keyspace's suspension, alarms, quota and rate limit, on the receiving node.
 
 Invariant: the router retries none of the codes raised here, so a refused request never reaches a shard.
 Invariant: only admitted operations use up the rate limit or an overdraft.
@@ -23,7 +23,8 @@ from kvstore.base.errors import (
     Unavailable,
 )
 from kvstore.base.rate_limit import TokenBucket
-from kvstore.meta.policy import Tenant
+from kvstore.base.site import refusal
+from kvstore.meta.policy import Policy, Tenant
 from kvstore.meta.policy_cache import PolicyCache
 from kvstore.operations import traits
 from kvstore.operations.leases import GrantLease
@@ -84,8 +85,11 @@ class Tenants:
 
     def admit(self, keyspace: int, operations: Sequence[Operation], *, write: bool) -> None:
         """Charge the operations to the keyspace, or raise KVError."""
-        policy = self._policy.current
-        tenant = None if policy is None else policy.tenants.get(keyspace)
+        tenant = None
+        if (policy := self._policy.current) is not None:
+            if policy.site.role != "active" and keyspace != policy.site.locks:
+                raise refusal(policy.site)
+            tenant = policy.tenants.get(keyspace)
         if tenant is not None and tenant.deleted:
             for buckets in (self.buckets, self._renewals, self._cuts):
                 buckets.pop(keyspace, None)
@@ -114,14 +118,20 @@ class Tenants:
         meter.admitted += cost
 
     def active(self, keyspace: int) -> Tenant:
-        """The keyspace's settings. Raises KVError if it is deleted or suspended."""
-        policy = self._policy.current
-        tenant = Tenant() if policy is None else policy.tenants.get(keyspace, Tenant())
+        """The keyspace's settings. Raises KVError if it is deleted or suspended, or if the cluster is not active."""
+        policy = self._policy.current or Policy()
+        if policy.site.role != "active" and keyspace != policy.site.locks:
+            raise refusal(policy.site)
+        tenant = policy.tenants.get(keyspace, Tenant())
         if tenant.deleted:
             raise NotFound("the keyspace was deleted")
         if tenant.suspended:
             raise self._suspended()
         return tenant
+
+    @property
+    def is_standby(self) -> bool:
+        return self._policy.current is not None and self._policy.current.site.role == "standby"
 
     def _suspended(self) -> KVError:
         if self._policy.behind:

@@ -71,6 +71,9 @@ forget_archive {"location":"/a"} {}
 ancestors {} {"ancestors":["c"],"origins":[{"cluster":"c","began_ms":1,"source":"5a","applied":["limits"]}]}
 note_restore {"restored":{"clusters":["c"],"archive":"/a"}} {}
 set_restoring {"name":"shop","restoring":true} {}
+site {} {"role":"active","since_ms":0,"location":null,"problem":null,"promotable":false,"lag_limit_seconds":0.0,\
+"keyspaces":[],"epoch":0,"turn":0,"following":null}
+change_site {"change":{"turn":1,"id":"5a","role":"fenced"}} {"role":"fenced","epoch":1}
 operators {} {"operators":[OPERATOR]}
 cancel_operator {"operator":1} OPERATOR
 scatter {"shards":[2],"keyspace":null} {"shards":[2],"operators":[]}

@@ -8,9 +8,11 @@ from typing import Any
 from kvstore.base.documents import Event
 from kvstore.base.errors import Compacted, KVError, NotFound, Unavailable
 from kvstore.base.shards import ShardDescriptor, keyspace_prefix
+from kvstore.base.site import Site
 from kvstore.meta.desired_state import check_name, checked_setting
 from kvstore.meta.policy import Tenant
 from kvstore.meta.policy_edits import settings_of
+from kvstore.operations import Restored
 from kvstore.storage.keys import DATA
 from kvstore.storage.protocol import Record, ShardImage
 from kvstore.storage.records import encode_data
@@ -239,6 +241,30 @@ class FakeArchives:
         return 1_700_000_000_000
 
 
+class FakeSites:
+    """Implements `service.protocol.Sites`."""
+
+    def __init__(self) -> None:
+        self.site = Site()
+        self.rows: list[dict[str, Any]] = []
+
+    def on_inactive(self, callback: Any) -> None:
+        pass
+
+    async def describe(self) -> dict[str, Any]:
+        return {
+            "role": self.site.role, "since_ms": 0, "location": "/archive" if self.rows else None, "problem": None,
+            "promotable": all(row["state"] == "whole" for row in self.rows), "lag_limit_seconds": 300.0,
+            "keyspaces": self.rows, "epoch": self.site.epoch, "turn": 0, "following": None,
+        }  # fmt: skip
+
+    async def change(self, change: Any) -> dict[str, Any]:
+        return {"role": self.site.role, "epoch": self.site.epoch}
+
+    async def mirror(self, keyspace: str, operation: Any, *, timeout_ms: int) -> Restored:
+        return Restored(operation.revision, operation.end)
+
+
 class FakeStoreTime:
     async def show(self) -> dict[str, Any]:
         now = "2026-03-01T14:05:00.000Z"
@@ -257,6 +283,7 @@ class FakeAdmin:
         self.keyspaces = FakeKeyspaces(self)
         self.tenants = FakeTenants()
         self.archives = FakeArchives()
+        self.sites = FakeSites()
         self.store_time = FakeStoreTime()
         self.observation = FakeObservation()
         self.backups = FakeBackups()

@@ -247,6 +247,20 @@ async def test_each_archive_has_a_line(look: Looker, serve: Sites) -> None:
     await says(page, "#archives", "No continuous backup runs")
 
 
+async def test_a_cluster_that_is_not_active_has_a_line_about_its_role(look: Looker, serve: Sites) -> None:
+    site: Site = await serve(nodes=3, shards=2)
+    sites = site.admin.sites
+    site.admin.archives.rows, sites.site = [], sites.site.as_role("standby")
+    sites.rows = [{"name": "default", "number": 1, "state": "whole", "lag_seconds": 12.0, "cut": None}]
+    page = await look.open(site.url)
+    await says(page, "#archives", "This cluster is a standby of /archive, and refuses clients: default is 12s behind.")
+    sites.rows[0]["lag_seconds"] = 301.0
+    await says(page, "#archives .pill", "behind")
+    sites.site = sites.site.as_role("fenced")
+    await says(page, "#archives", "another cluster was promoted")
+    assert await page.locator("#archives .pill").all_text_contents() == ["fenced"]
+
+
 async def test_a_replica_that_does_not_follow_is_shown_in_the_words_of_the_verdict(look: Looker, serve: Sites) -> None:
     site: Site = await serve(nodes=3, shards=9)
     site.cluster.behind.add("n2")

@@ -146,7 +146,7 @@ CROSS_RULES = re.compile(
     "|specify either shards or a keyspace|count=true cannot|operation [0-9]+: ttl needs"
     "|malformed body: (a grant takes|Invalid base64|the name .* is reserved|.* listed twice)|.* have the same token"
     "|specify either ttl or lease|the fencing token must|with a fence|(the|a) snapshot|cursor is not base64"
-    "|the id in start differs"
+    "|the id in start differs|a report has only"
     "|specify either input or args|the payload cannot be stored|the .* bytes after escaping|.* cannot be a run id"
     "|(a|the|the value of) tag|there are [0-9]+ tags"
     "|(malformed body: )?(an etcd keyspace cannot|only an etcd keyspace has)"

@@ -9,7 +9,7 @@ import type { operations } from "./kvstore.js";
 type Untyped<Body> = Body extends { content: infer Media } ? (unknown extends Media[keyof Media] ? true : never) : never;
 type Bodies<One> = One extends { responses: infer All; requestBody?: infer Sent } ? All[keyof All] | Sent : never;
 type Loose = { [Id in keyof operations]: [Untyped<Bodies<operations[Id]>>] extends [never] ? never : Id }[keyof operations];
-export const loose: Record<Loose, true> = { get: true, put: true, restore: true, backupShard: true, events: true, openapi: true, index: true };
+export const loose: Record<Loose, true> = { get: true, put: true, restore: true, mirror: true, backupShard: true, events: true, openapi: true, index: true };
 
 kv.use({
   async onResponse({ schemaPath, request, response }) {
@@ -143,6 +143,8 @@ async function cluster() {
   await ok(kv.GET("/v1/archives"));
   await ok(kv.DELETE("/v1/archives", { params: { query: { location: "/archive" } } }));
   await ok(kv.POST("/v1/ancestors", { body: { clusters: ["0123"] } }));
+  await ok(kv.POST("/v1/standby", { body: { turn: 1, id: "a report" } }));
+  await ok(kv.PATCH("/v1/standby", { body: { turn: 2, id: "no change", role: "active" } }));
   await ok(kv.PATCH("/v1/settings", { body: { rebalance: false } }));
   await soon(() => kv.POST("/v1/time/correct"));
   const [{ id, leader, replicas }] = (await ok(kv.GET("/v1/routes", { params: { query: { keyspace } } }))).shards;
@@ -160,7 +162,7 @@ async function cluster() {
     await ok(kv.GET(path, named(node)));
     await ok(kv.DELETE(path, named(node)));
   }
-  for (const path of ["/v1/ancestors", "/v1/members", "/v1/shards", "/v1/operators", "/v1/settings", "/v1/time", "/v1/status", "/v1/verdict", "/v1/limits", "/healthz", "/readyz", "/openapi.json"] as const) {
+  for (const path of ["/v1/ancestors", "/v1/standby", "/v1/members", "/v1/shards", "/v1/operators", "/v1/settings", "/v1/time", "/v1/status", "/v1/verdict", "/v1/limits", "/healthz", "/readyz", "/openapi.json"] as const) {
     await ok(kv.GET(path));
   }
   for (const path of ["/metrics", "/"] as const) await ok(kv.GET(path, { parseAs: "text" }));

@@ -25,7 +25,7 @@ pytestmark = [
 QUIET_NPM = {f"npm_config_{name}": "false" for name in ("audit", "fund", "update_notifier")}
 QUIET_NPM["npm_config_prefer_offline"] = "true"
 TSC = "npx tsc --strict --skipLibCheck --module nodenext --target es2022"
-NOT_JSON = {"stream", "restore"}  # a WebSocket, and MessagePack from a backup
+NOT_JSON = {"stream", "restore", "mirror"}  # a WebSocket, and MessagePack from a backup or an archive
 ONLY_REFUSED = {  # a success would need a worker, a running operator or a spare node
     "readPublished", "retryRun", "cancelOperator", "joinMember", "removeMember", "removeHost", "removeReplica",
 }  # fmt: skip

@@ -10,6 +10,7 @@ from kvstore.base.errors import Code
 from kvstore.base.position import Position
 from kvstore.operations import etcd, leases, past, snapshots, two_phase
 from kvstore.operations.imports import Import, ImportStep, TimedImport
+from kvstore.operations.mirror import Mirror
 from kvstore.operations.turns import TakeTurn
 from kvstore.service import authenticator
 from kvstore.wire import stream
@@ -23,7 +24,7 @@ READERS = WRITERS | {"reader"}
 KNOWN = {"root", *CREDENTIALS}
 EVERYONE = KNOWN | {"", "unknown"}
 MONITORED = ("status", "members", "members/{name}/drain", "shards", "operators", "settings", "events", "archives")
-MONITORED += ("hosts/{name}/drain", "time", "verdict")
+MONITORED += ("hosts/{name}/drain", "time", "verdict", "standby")
 ALLOWED = {  # any other route is for admins
     **{f"GET /{path}": EVERYONE for path in ("", "healthz", "readyz")},
     **{f"GET /v1/{path}": KNOWN for path in ("stream", "routes", "keyspaces", "whoami", "limits", "ancestors")},
@@ -112,6 +113,7 @@ FOR_NODES = [
     two_phase.Forget(0, b"a/", ATTEMPT.id),
     two_phase.Recall(0, b"a/"),
     leases.ForgetKeys(0, 7, 1, []),
+    Mirror(0, b"a/", b"a0", 0),
     leases.DeleteLeased(0, b"a/1", 7, 1),
     snapshots.ChangePin(0, b"a/", b"a0", 1_000, bytes(16), True),
     snapshots.PinCut(0, b"a/", b"a0", 1_000, bytes(16), True),

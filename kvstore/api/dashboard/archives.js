@@ -1,5 +1,5 @@
 /* One line per monitored archive, about the keyspace that is furthest behind, or one that says there is none.
-   Polled with the keyspace table. */
+   A cluster that is not active has a line about its role instead. Polled with the keyspace table. */
 function archiveLine({ location, age_limit_seconds: limit, keyspaces, replaced_seconds: replaced = null, shared_with: shared }) {
   const [oldest] = keyspaces;
   const behind = keyspaces.filter((one) => one.age_seconds > limit).length;
@@ -12,10 +12,30 @@ function archiveLine({ location, age_limit_seconds: limit, keyspaces, replaced_s
   return el("p", {}, el("span", { class: `pill ${level}` }, state), " Continuous backup to ", el("b", {}, location), `: ${text}${others}.${lost}${rival}`);
 }
 
+const ROLES = {
+  fenced: ["bad", "It is being demoted, or another cluster was promoted."],
+  demoted: ["warning", "It was demoted."],
+  promoting: ["bad", "Its promotion has not finished."],
+};
+
+function roleLine({ role, location, problem, promotable, lag_limit_seconds: limit, keyspaces: [furthest] }) {
+  if (role !== "standby") {
+    const [level, cause] = ROLES[role] ?? ["warning", ""];
+    return el("p", {}, el("span", { class: `pill ${level}` }, role), ` This cluster refuses clients. ${cause}`);
+  }
+  const [level, state] = furthest.lag_seconds > limit ? ["bad", "behind"] : problem ? ["warning", "failing"] : promotable ? ["good", "standby"] : ["warning", "applying"];
+  const failure = problem ? ` Its last round failed: ${problem}` : "";
+  return el("p", {}, el("span", { class: `pill ${level}` }, state), " This cluster is a standby of ", el("b", {}, location), `, and refuses clients: ${furthest.name} is ${duration(furthest.lag_seconds * 1_000)} behind.${failure}`);
+}
+
 async function pollArchives() {
   const lines = byId("archives");
   try {
     const rows = (await fetchJson("/v1/archives")).filter((row) => row.keyspaces.length);
+    if (!rows.length) {
+      const site = await fetchJson("/v1/standby").catch(() => null); // refused until an upgrade has finished
+      if (site && site.role !== "active") return lines.replaceChildren(roleLine(site));
+    }
     const none = el("p", {}, el("span", { class: "pill" }, "none"), " No continuous backup runs. ", el("code", {}, "kvctl archive follow"), " starts one.");
     lines.replaceChildren(...(rows.length ? rows.map(archiveLine) : [none]));
   } catch (error) {

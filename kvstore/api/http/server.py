@@ -188,11 +188,15 @@ class ApiRunner(web.AppRunner):
         deadline = now() + DRAIN_SECONDS
         if FRONT_END in self.app:
             await self.app[FRONT_END].drain_streams(DRAIN_SECONDS)
-        for connection in list(self._shared.connections):
-            connection.drain()
+        self.dismiss_connections()
         await self.shutdown()
         if IN_FLIGHT in self.app:
             await self.app[IN_FLIGHT].wait_none(deadline - now())
+
+    def dismiss_connections(self) -> None:
+        """Close each once its request in flight is answered."""
+        for connection in list(self._shared.connections):
+            connection.drain()
 
     async def cleanup(self) -> None:
         """Drain, then close everything."""

@@ -28,6 +28,7 @@ from kvstore.base.errors import Invalid, NotFound, ShareExceeded, Unavailable
 from kvstore.base.limits import KIB, ROUTES_WAIT_MS_MAX, Limits
 from kvstore.base.metrics import Metrics
 from kvstore.base.policy_document import DURATION_SECONDS_MAX
+from kvstore.base.site import refusal
 from kvstore.service.protocol import Admin, DataService
 
 _ADMIN_BODY_BYTES_MAX = 64 * KIB
@@ -129,6 +130,8 @@ class AdminEndpoint:
         }
         if offset_ms := self._service.time_corrections.last.offset_ms:
             answer["time_offset_ms"] = offset_ms
+        if (role := self._admin.sites.site.role) != "active":
+            answer["role"] = role
         return document(request, answer)
 
     async def members(self, request: web.Request) -> web.Response:
@@ -177,9 +180,12 @@ class AdminEndpoint:
             raise Unavailable("this node has not received the access policy yet")
         if is_over_limit(request):
             raise Unavailable("this node has reached its limit of client connections")
-        partial = request.query.get("partial", "false")  # other parameters are ignored, as probes may add their own
-        if partial not in ("true", "false"):
-            raise Invalid("partial must be true or false")
+        # Other parameters are ignored, as probes may add their own.
+        partial, active = (request.query.get(name, "false") for name in ("partial", "active"))
+        if not {partial, active} <= {"true", "false"}:
+            raise Invalid("partial and active must be true or false")
+        if active == "true" and self._admin.sites.site.role != "active":
+            raise refusal(self._admin.sites.site)
         return document(request, await self._admin.ready(partial=partial == "true"))
 
     async def metrics(self, request: web.Request) -> web.Response:

@@ -62,6 +62,8 @@ TYPES: dict[str, Any] = {
     "Archives": list[documents.Archive],
     "ArchiveDone": documents.ArchiveDone,
     "Ancestors": documents.Ancestors,
+    "Standby": documents.Standby,
+    "SiteChanged": documents.SiteChanged,
     "Caller": documents.Caller,
     "Credentials": list[documents.Credential],
     "Credential": documents.Credential,

@@ -29,14 +29,16 @@ from kvstore.api.http.sockets import waiting_bytes
 from kvstore.api.stream.input_gate import OVERDRAFTS_MAX, InputGate
 from kvstore.api.stream.session import CloseCode, StreamSession
 from kvstore.base.errors import ShareExceeded
+from kvstore.base.ids import LOCK_KEYSPACE
 from kvstore.base.limits import SLICE_SECONDS, Limits
 from kvstore.base.long_work import Calls, LongWork
 from kvstore.base.memory import Memory
 from kvstore.base.metrics import Metrics
 from kvstore.base.pool import Pool
+from kvstore.base.site import refusal
 from kvstore.base.tls_buffers import KeptBuffers
 from kvstore.service.authenticator import ANONYMOUS, Caller
-from kvstore.service.protocol import DataService
+from kvstore.service.protocol import DataService, Sites
 from kvstore.transport.dial import let_go
 from kvstore.transport.upgrade import GONE_STATUS, accept_channel
 from kvstore.wire.channel import Channel, ChannelClosed, TextMessage
@@ -66,6 +68,7 @@ class StreamEndpoint:
         memory: Memory | None = None,
         refusals: RefusalPace | None = None,
         long_work: LongWork | None = None,
+        sites: Sites | None = None,
         heartbeat_seconds: float = HEARTBEAT_SECONDS,
         now: Callable[[], float] = time.perf_counter,
     ) -> None:
@@ -80,13 +83,24 @@ class StreamEndpoint:
         self._now = now
         self._input = (long_work or LongWork(now)).input
         self._heartbeat_seconds = heartbeat_seconds
-        self._open: dict[_Connection, None] = {}  # in connection order
+        self._open: dict[_Connection, bool] = {}  # in connection order: whether it needs an active cluster
+        self._sites = sites
+        if sites is not None:
+            sites.on_inactive(partial(self._dismiss_clients, sites))
         metrics.add_gauge("kvstore_http_connections", self._gauge)
 
     def _gauge(self) -> Mapping[str, float]:
         return {"stream": len(self._open)}
 
+    def _dismiss_clients(self, sites: Sites) -> None:
+        for connection in [one for one, needs_active in self._open.items() if needs_active]:
+            connection.session.deny(refusal(sites.site))
+
     async def handle(self, request: web.Request) -> web.StreamResponse:
+        """A client keeps to the first cluster that welcomes it. So one that is not active welcomes none."""
+        needs_active = not caller_of(request).peer and request.headers.get(KEYSPACE_HEADER) != LOCK_KEYSPACE
+        if needs_active and self._sites is not None and self._sites.site.role != "active":
+            raise refusal(self._sites.site)
         if not caller_of(request).peer and not claim_share(request, request.headers.get(KEYSPACE_HEADER, "")[:200]):
             raise ShareExceeded(OVER_SHARE)
         socket: web.WebSocketResponse = web.WebSocketResponse(
@@ -104,7 +118,7 @@ class StreamEndpoint:
         if not session.peer and (transport := request.transport) is not None and not transport.is_closing():
             pool, connection.kept = self._memory.requests, keep_buffers(request, partial(self._recycle, session))
             connection.gate = InputGate(transport, pool, self._overdrafts, lambda: session.keyspace, connection.kept)
-        self._open[connection] = None
+        self._open[connection] = needs_active
         try:
             with watch_access(request, connection.session.deny):
                 await connection.run()

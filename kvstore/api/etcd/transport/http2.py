@@ -124,9 +124,12 @@ class Http2Server:
     def _counts(self) -> dict[str, float]:
         return {"connections": len(self.connections), "streams": sum(len(one.exchanges) for one in self.connections)}
 
-    async def drain(self, seconds: float) -> None:
+    def dismiss_connections(self) -> None:
         for connection in self.connections:
             connection.shut_down()
+
+    async def drain(self, seconds: float) -> None:
+        self.dismiss_connections()
         with suppress(TimeoutError):
             async with asyncio.timeout(seconds):
                 while any(one.is_busy() for one in self.connections):  # noqa: ASYNC110

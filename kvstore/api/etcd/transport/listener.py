@@ -30,10 +30,18 @@ _HTTP2_START = b"PRI "
 
 
 class EtcdSite(TlsSite):
-    """`runner` serves the JSON gateway."""
+    """`runner` serves the JSON gateway. Unless `is_open`, every connection is closed at once."""
 
-    def __init__(self, runner: ApiRunner, listener: socket.socket, grpc: GrpcServer, http2: Http2Server) -> None:
+    def __init__(
+        self,
+        runner: ApiRunner,
+        listener: socket.socket,
+        grpc: GrpcServer,
+        http2: Http2Server,
+        is_open: Callable[[], bool] = lambda: True,
+    ) -> None:
         super().__init__(runner, listener)
+        self._is_open = is_open
         self._grpc = grpc
         self._http2 = http2
         self._undecided: set[AcceptedSocket] = set()
@@ -51,9 +59,10 @@ class EtcdSite(TlsSite):
             accepted.abort()
 
     def _take_slot(self, accepted: AcceptedSocket) -> bool:
-        if self._state.slots.claim_client(accepted):
-            return True
-        self._state.slots.count_refusal()
+        if self._is_open():
+            if self._state.slots.claim_client(accepted):
+                return True
+            self._state.slots.count_refusal()
         accepted.abort()
         return False
 
