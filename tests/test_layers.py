@@ -46,6 +46,7 @@ LAYERS = (
     "kvstore.remote",
     "kvstore.restore",
     "kvstore.rewind",
+    "kvstore.standby",
     "kvstore.testing",
     "kvstore.pytest_plugin",
     "kvstore.cli",

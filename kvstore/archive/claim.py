@@ -10,6 +10,7 @@ from __future__ import annotations
 
 import logging
 import random
+from collections.abc import Iterable
 from contextlib import suppress
 from typing import Any
 
@@ -17,12 +18,14 @@ from msgspec.structs import asdict
 
 from kvstore.archive import cuts
 from kvstore.archive.catalog import Archive
-from kvstore.archive.cuts import CLUSTER, ClusterManifest
+from kvstore.archive.cluster import Descent
+from kvstore.archive.cuts import CLUSTER, ClusterManifest, Cut
 from kvstore.archive.histories import adopted_id, has_files, histories_in
-from kvstore.archive.ownership import Refused
+from kvstore.archive.ownership import Refused, Replaced, is_replaced
 from kvstore.backup.encryption import KeyMismatch, NotEncrypted
 from kvstore.backup.frames import BackupDamaged
 from kvstore.backup.store import Store, StoreError, put
+from kvstore.base.ids import family_of
 
 logger = logging.getLogger(__name__)
 
@@ -66,6 +69,9 @@ class Claim:
             fields = {**fields, "earlier": tuple(earlier[-EARLIER_MAX:])}
         if newest is not None and newest.successor:  # a rival has just closed it
             fields = {**fields, "format": max(newest.format, fields["format"]), "successor": newest.successor}
+        fields = {"replaced": newest.replaced if newest else {}, **fields}
+        if fields["replaced"] or fields.get("released"):
+            fields["format"] = cuts.SITES_FORMAT
         stays = self.guest and newest is not None and newest.cluster == fields["cluster"]
         own_id = self._id or f"{time_ms:015}-{self._random}"
         manifest = cuts.sealed(
@@ -88,10 +94,26 @@ class Claim:
         assert newest is not None
         if len(taken) >= HISTORIES_MAX:
             return None
+        return self._amend(max(self._archive.latest_ms(), newest.time_ms + 1), successor=adopted_id(cluster, taken))
+
+    def release(self, heads: Iterable[Cut]) -> ClusterManifest:
+        """Record that these cuts hold every write of the owner, which takes no more. Raises AlreadyExists."""
+        released = {head.keyspace.series: (head.number, head.checksum) for head in heads}
+        return self._amend(self._archive.latest_ms() + 1, released=released)
+
+    def take_over(self, cluster: str, now_ms: int) -> ClusterManifest:
+        """Mark a promotion. Raises AlreadyExists."""
+        assert self.manifest is not None
+        time_ms = max(now_ms, self._archive.latest_ms() + 1)
+        marked = {**self.manifest.replaced, self.manifest.cluster: time_ms}
+        others = [(one, at_ms) for one, at_ms in marked.items() if family_of(one) != family_of(cluster)]
+        return self._amend(time_ms, cluster=cluster, replaced=dict(others[-EARLIER_MAX:]), released={})
+
+    def _amend(self, time_ms: int, **changes: Any) -> ClusterManifest:
+        assert self.manifest is not None
         own = ("checksum", "archive", "time_ms", "number", "previous", "follower", "unseen_from_ms")
-        fields = {name: value for name, value in asdict(newest).items() if name not in own}
-        fields |= {"format": max(newest.format, cuts.LINEAGE_FORMAT), "successor": adopted_id(cluster, taken)}
-        return self.append(max(self._archive.latest_ms(), newest.time_ms + 1), fields)
+        fields = {name: value for name, value in asdict(self.manifest).items() if name not in own}
+        return self.append(time_ms, fields | {"format": max(self.manifest.format, cuts.LINEAGE_FORMAT), **changes})
 
     def _next_number(self) -> int:
         """Skips damaged manifests only. An intact one is a rival's, which the next write must collide with."""
@@ -116,6 +138,8 @@ class Claim:
             put(store, name, cuts.encode(own))
         if newest.archive != own.archive:
             raise Refused("another archive has replaced the one that this follower wrote to")
+        if newest.cluster != own.cluster and is_replaced(newest, own.cluster, Descent()):
+            raise Replaced(newest)
         is_displaced = (newest.cluster != own.cluster) if self.guest else self._is_later(newest.follower)
         if is_displaced:
             raise Superseded("another follower has taken over the archive")

@@ -19,6 +19,7 @@ class Survey:
     keyspaces: tuple[KeyspaceInfo, ...]  # all that the caller may see
     version: str = OLDEST  # of the cluster; nodes before 0.5 do not say
     time_offset_ms: int = 0
+    role: str = "active"  # see base/site.py
 
 
 @dataclass(frozen=True, slots=True)

@@ -33,6 +33,7 @@ from kvstore.base.shards import keyspace_range
 FORMAT = 1
 LINEAGE_FORMAT = 2  # adds `unseen_from_ms`, and to a ClusterManifest `earlier`, `keyspaces`, `pause` and `successor`
 ETCD_LIMITS_FORMAT = 3  # only for a file with max_txn_ops or max_request_bytes, which older followers take for damage
+SITES_FORMAT = 4  # only for a ClusterManifest with `replaced` or `released`
 HISTORIES = "histories/"
 CLUSTER = "cluster"  # the series of credentials, limits and settings
 DOCUMENT_BYTES_MAX = 64 * MIB
@@ -139,6 +140,8 @@ class ClusterManifest(Document, frozen=True, kw_only=True):
     pause: Pause = (0, 0)  # does not count towards the retention
     successor: Annotated[str, msgspec.Meta(pattern=r"^[0-9a-z-]{0,64}$(?!\n)")] = ""  # the next history, if closed
     unseen_from_ms: Milliseconds | None = None  # as in a Cut, for `settings`, `policy` and `keyspaces`
+    replaced: dict[str, Milliseconds] = {}  # the clusters that must refuse clients, with the time of that promotion
+    released: dict[str, tuple[Number, str]] = {}  # by series: the last cut and its checksum, if the owner was demoted
 
     @property
     def clusters(self) -> tuple[str, ...]:
@@ -230,8 +233,8 @@ def decode(data: bytes, kind: type[D], name: str) -> D:
     if hashlib.sha256(b"{" + data[head.end() :]).hexdigest() != head[1].decode():
         raise BackupDamaged(f"{name} does not match its checksum")
     try:
-        if not FORMAT <= (found := msgspec.json.decode(data, type=_Version).format) <= ETCD_LIMITS_FORMAT:
-            raise NewerFormat(f"{name} has format {found}; this program reads {FORMAT} to {ETCD_LIMITS_FORMAT}")
+        if not FORMAT <= (found := msgspec.json.decode(data, type=_Version).format) <= SITES_FORMAT:
+            raise NewerFormat(f"{name} has format {found}; this program reads {FORMAT} to {SITES_FORMAT}")
         return msgspec.json.decode(data, type=kind)
     except (msgspec.MsgspecError, UnicodeDecodeError, RecursionError) as error:
         raise BackupDamaged(f"{name} can't be decoded: {error}") from None

@@ -25,7 +25,7 @@ from kvstore.archive.cluster import Cluster, Survey
 from kvstore.archive.cuts import CLUSTER, ClusterManifest, IdleRecord, KeyspaceInfo
 from kvstore.archive.histories import history_at
 from kvstore.archive.location import Neighbours, choose_history
-from kvstore.archive.ownership import Refused
+from kvstore.archive.ownership import Inactive, Refused, Replaced
 from kvstore.archive.series_writer import REPLACED, Overtaken, SeriesWriter, Shared
 from kvstore.backup.encryption import KeyMismatch
 from kvstore.backup.fetch import Advance, Blocking, Fetcher
@@ -37,6 +37,7 @@ from kvstore.backup.store import AlreadyExists, DiskFull, Store, StoreError, put
 from kvstore.base.clock import Clock
 from kvstore.base.errors import KVError, NotFound
 from kvstore.base.limits import MIB
+from kvstore.base.site import CONDITIONS
 from kvstore.base.tasks import Tasks
 from kvstore.base.times import format_ms
 from kvstore.base.versions import ClusterVersion, Feature
@@ -70,6 +71,7 @@ class Options:
     only: tuple[str, ...] = ()
     adopt: bool = False  # start a separate history if the archive is another cluster's
     prunes: bool = True
+    roles: tuple[str, ...] = ("active",)  # of the cluster, in which cuts are stored
     bytes_per_second: float = 14.0 * MIB
     increments_max: int = 3_000  # a longer chain is merged into a base
     prune_seconds: float = 600.0
@@ -85,7 +87,7 @@ class Standing:
 
 
 class _Closing(Exception):
-    """The history is closed or must be, or the cluster is another one. The follower starts again."""
+    """The history is closed or must be, or the cluster has another id or role. The follower starts again."""
 
 
 def _no_progress() -> AbstractContextManager[Advance]:
@@ -164,6 +166,8 @@ class Follower:
         """Take over the cluster's history, or create it. Raises any error of the cluster or store, or Refused."""
         cluster, options = self._cluster, self._options
         survey = await cluster.survey()
+        if survey.role not in options.roles:
+            raise Inactive(f"the cluster {CONDITIONS.get(survey.role, 'is not active')}, so it stores no cuts")
         self._cluster_id, self._version = survey.cluster, ClusterVersion(survey.version)
         now_ms = cluster.time_ms() or self._clock.wall_ms()
         choice = await choose_history(
@@ -259,12 +263,15 @@ class Follower:
         await self._try("idle keyspaces", self._record_idle)
 
     async def run(self) -> None:
-        """Until cancelled. Raises Superseded, Refused or KeyMismatch."""
+        """Until cancelled. Raises Superseded, Refused or KeyMismatch. After Inactive or Replaced, it can run again."""
         while True:
             try:
                 await self._run()
             except _Closing:
                 self._leave_history()
+            except Replaced:
+                self._leave_history()
+                raise
 
     async def _run(self) -> None:
         while not self.is_started:
@@ -300,13 +307,28 @@ class Follower:
             await self._cut_with_requests(base=base)
             await self.repair(self._on_read)
             await self._outwait()
-            heads = [writer.head for writer in self._writers.values() if writer.head is not None]
+            heads = self._heads()
             await self._cover()
         finally:
             await tasks.close()
         if self.caught_up_ms < self._cutoff_ms(self._shared.retain_ms):  # a follower may have pruned that time
             raise StoreError("checking the cuts took longer than the archive's retention, so their time has expired")
         return heads
+
+    def _heads(self) -> list[cuts.Cut]:
+        return [writer.head for writer in self._writers.values() if writer.head is not None]
+
+    async def release(self) -> list[cuts.Cut]:
+        """After `cut`, once the cluster takes no more writes: store the last cuts, and name them in the archive."""
+
+        async def record() -> None:
+            await self._blocking(self._claim.require)
+            await self._blocking(partial(self._claim.release, self._heads()))
+
+        await self.catch_up()
+        await self.repair()
+        await self._persist("release", record)
+        return self._heads()
 
     async def _cover(self) -> None:
         """Check or cut the keyspaces again if any was last seen before `caught_up_ms`.
@@ -535,7 +557,8 @@ class Follower:
             if found and writer and writer.head and writer.wanted < int(found["number"]) <= writer.head.number + 1:
                 writer.wanted = int(found["number"])
         survey = await self._cluster.survey()
-        if survey.cluster != newest.cluster or newest.successor or self._must_close():
+        is_another = survey.cluster != newest.cluster or survey.role not in self._options.roles
+        if is_another or newest.successor or self._must_close():
             raise _Closing
         try:
             await self._record_cluster(survey)
@@ -613,6 +636,8 @@ class Follower:
             fields["settings"], fields["policy"] = await self._cluster.configuration()
             if fields["policy"].has_etcd_limits:
                 fields["format"] = cuts.ETCD_LIMITS_FORMAT
+        if newest is not None and newest.replaced:
+            fields["format"] = cuts.SITES_FORMAT
         if fields["format"] >= cuts.LINEAGE_FORMAT:
             fields["keyspaces"] = {one.series: one.name for one in survey.keyspaces if self._is_followed(one)}
             fields["pause"] = shared.pause

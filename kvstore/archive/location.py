@@ -27,7 +27,7 @@ async def choose_history(
     cluster: Cluster, cluster_id: str, store: Store, blocking: Blocking, *, now_ms: int, adopt: bool, guest: bool
 ) -> Choice:
     """The history to continue, an empty one, or a closed one whose successor is empty. Raises Refused."""
-    histories, unreadable = await blocking(partial(_read_histories, store))
+    histories, unreadable = await blocking(partial(read_histories, store))
     if not histories:
         if unreadable:
             raise next(iter(unreadable.values()))
@@ -59,7 +59,7 @@ async def choose_history(
     return choice
 
 
-def _read_histories(store: Store) -> tuple[dict[str, History], dict[str, Exception]]:
+def read_histories(store: Store) -> tuple[dict[str, History], dict[str, Exception]]:
     """Open and late ones first; and why the others have no manifest. One history never stops another."""
     found: dict[str, History] = {}
     unreadable: dict[str, Exception] = {}

@@ -11,6 +11,7 @@ Besides BackupDamaged, calls raise the store's errors and ScratchFailed.
 
 from __future__ import annotations
 
+from collections import deque
 from collections.abc import Callable, Generator, Iterator, Sequence
 from contextlib import closing
 from operator import itemgetter
@@ -91,7 +92,8 @@ class Part(NamedTuple):
 class Merge:
     """A context manager. The increments are read once, at the first use; the base is read by each `rows`.
 
-    `parallel` small files are fetched at once. With 1, no thread is started.
+    `parallel` small files are fetched at once. With 1, no thread is started. A chain without a base gives the changes
+    that its increments make: its rows include tombstones, and its parts cover only the ranges that have changed.
     """
 
     def __init__(
@@ -105,7 +107,8 @@ class Merge:
         memory_bytes: int = MEMORY_BYTES,
     ) -> None:
         self._store = store
-        self._aged = list(zip(chain, ages_ms(chain), strict=True))
+        aged, bases = list(zip(chain, ages_ms(chain), strict=True)), int(chain[0].kind == "base")
+        self._base, self._increments = aged[:bases], aged[bases:]
         self._parallel = parallel
         self._memory_bytes = memory_bytes
         self.parts = _newest_parts(chain)
@@ -133,7 +136,7 @@ class Merge:
         if self._changes is None:
             changes = Changes(self._memory_bytes)
             try:
-                changes.add(self._read(self._aged[1:], advance))
+                changes.add(self._read(self._increments, advance))
             except BaseException:
                 changes.close()
                 raise
@@ -141,10 +144,16 @@ class Merge:
         return self._changes
 
     def rows(self, advance: Advance = no_progress) -> Iterator[Row]:
-        """The cut's keys in order, without tombstones."""
+        """The cut's keys in order."""
         changes = self.load(advance)
-        with closing(self._read(self._aged[:1], advance)) as base:
-            yield from filter(itemgetter(1), newest([*changes.sources(), base]))
+        with closing(self._read(self._base, advance)) as base:
+            rows = newest([*changes.sources(), base])
+            yield from filter(itemgetter(1), rows) if self._base else rows
+
+    def check(self) -> None:
+        """Read every file once."""
+        self.load()
+        deque(self._read(self._base, no_progress), maxlen=0)
 
     def _read(self, cuts: Sequence[tuple[Cut, int]], advance: Advance) -> Generator[Row, None, None]:
         """The rows in the range, cut by cut."""
@@ -194,5 +203,7 @@ def _newest_parts(chain: Sequence[Cut]) -> list[Part]:
             left += gaps(whole, [part.range for part in found])
             parts += found
         if not (missing := left):
-            return sorted(parts, key=lambda part: part.range)
-    raise BackupDamaged(f"the base lacks the keys from {missing[0][0]!r} to {missing[0][1]!r}")
+            break
+    if missing and chain[0].kind == "base":
+        raise BackupDamaged(f"the base lacks the keys from {missing[0][0]!r} to {missing[0][1]!r}")
+    return sorted(parts, key=lambda part: part.range)

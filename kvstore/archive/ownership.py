@@ -6,7 +6,9 @@ owner since that recovery or restore began. Otherwise the descendant may be a re
 Invariant: nothing is written for a cluster that is not related to the history.
 Invariant: a history only moves forward. A former owner starts a separate one, so it is neither locked out nor hides the
            newer cuts with its own.
-Invariant: only a follower moves a history to another cluster. A single cut, as from a copy's cron job, never does.
+Invariant: only a follower or a promotion moves a history to another cluster. A single cut, as from a copy's cron job,
+           never does.
+Invariant: only a promotion makes another cluster refuse its clients, and only until that is itself promoted.
 """
 
 from __future__ import annotations
@@ -42,6 +44,18 @@ class OwnerSeen(ForeignArchive):
     """The archive's cluster has outlived the beginning of this descendant."""
 
 
+class Inactive(Refused):
+    """The cluster has a role in which it stores no cuts."""
+
+
+class Replaced(ForeignArchive):
+    """Another cluster was promoted in this one's place."""
+
+    def __init__(self, newest: ClusterManifest) -> None:
+        super().__init__(f"cluster {newest.cluster} was promoted, and has replaced this one")
+        self.newest = newest
+
+
 @dataclass(frozen=True, slots=True)
 class Claimant:
     cluster: str
@@ -67,8 +81,14 @@ def is_related(newest: ClusterManifest, cluster: str, ancestors: Sequence[str]) 
     return not set(map(family_of, newest.clusters)).isdisjoint(map(family_of, [cluster, *ancestors]))
 
 
+def is_replaced(newest: ClusterManifest, cluster: str, descent: Descent) -> bool:
+    """A cluster's own promotion, restore or recovery outranks an earlier mark."""
+    began_ms = max(descent.began_ms.values(), default=0)
+    return any(family_of(one) == family_of(cluster) and at_ms > began_ms for one, at_ms in newest.replaced.items())
+
+
 def own_history(histories: Mapping[str, History], cluster: str) -> str | None:
-    return next((name for name, one in _current(histories).items() if one.newest.cluster == cluster), None)
+    return next((name for name, one in current_histories(histories).items() if one.newest.cluster == cluster), None)
 
 
 def choose(histories: Mapping[str, History], claimant: Claimant) -> Choice:
@@ -76,8 +96,11 @@ def choose(histories: Mapping[str, History], claimant: Claimant) -> Choice:
     cluster = claimant.cluster
     if (own := own_history(histories, cluster)) is not None:
         return Choice(own)
+    for history in histories.values():
+        if is_replaced(history.newest, cluster, claimant.descent):
+            raise Replaced(history.newest)
     refusal = ForeignArchive(f"it belongs to cluster {_owner(histories)}, and this is cluster {cluster}")
-    for name, history in _current(histories).items():
+    for name, history in current_histories(histories).items():
         newest = history.newest
         if not is_related(newest, cluster, claimant.descent.ancestors):
             continue
@@ -94,7 +117,7 @@ def choose(histories: Mapping[str, History], claimant: Claimant) -> Choice:
     return Choice(adopted_id(cluster, histories), problem=str(refusal))
 
 
-def _current(histories: Mapping[str, History]) -> dict[str, History]:
+def current_histories(histories: Mapping[str, History]) -> dict[str, History]:
     """A closed history stays current while its successor is empty."""
     return {name: one for name, one in histories.items() if one.newest.successor not in histories}
 

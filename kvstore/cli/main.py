@@ -59,6 +59,7 @@ KVCTL: Sections = {
         "backup": ("backups.backup:backup", "Back up the cluster, or verify a backup."),
         "archive": ("backups.archive:archive", "Back up continuously, for restores to a point in time."),
         "restore": ("backups.restore:restore", "Restore a backup or an archive into empty or new keyspaces."),
+        "standby": ("backups.standby:standby", "Run a standby cluster, and switch between sites."),
         "rewind": ("backups.rewind:rewind", "Return a range of keys to an earlier time."),
         "recover": ("backups.recover:recover", "Recover offline from permanent quorum loss."),
     },

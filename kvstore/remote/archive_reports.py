@@ -18,7 +18,8 @@ from urllib.parse import quote
 from kvstore.archive.follower import Standing
 from kvstore.base import documents
 from kvstore.base.ids import LOCK_KEYSPACE
-from kvstore.meta.archives import LOCATION_CHARS_MAX, PROBLEM_CHARS_MAX, SECONDS_MAX
+from kvstore.base.site import PROBLEM_CHARS_MAX
+from kvstore.meta.archives import LOCATION_CHARS_MAX, SECONDS_MAX
 from kvstore.remote.failure import CommandFailed
 from kvstore.remote.rest import Rest
 

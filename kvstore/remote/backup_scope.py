@@ -30,7 +30,6 @@ from kvstore.remote.rest_cluster import RestCluster
 
 PATIENCE_SECONDS = 15.0  # for taking a snapshot
 PAUSE_SECONDS = 0.3
-_TEMPORARY = ("UNREACHABLE", "UNAVAILABLE", "OVERLOADED", "TIMEOUT")
 
 
 class BackupScope(RestCluster):
@@ -48,6 +47,8 @@ class BackupScope(RestCluster):
         """Call it first: it fails if the backup could not be completed. Returns the cluster id."""
         routes = await self._rest.routes()
         cluster = routes.get("cluster_id")  # absent in 0.2
+        if routes.get("role") == "standby":
+            raise CommandFailed("REFUSED", "a standby may be between two cuts", hint="back up the active site")
         self._time_offset_ms = routes.get("time_offset_ms", 0)
         self._takes_cuts = ClusterVersion(routes.get("cluster_version", OLDEST)).allows(Feature.YIELDING_PINS)
         try:
@@ -70,7 +71,7 @@ class BackupScope(RestCluster):
         try:
             rows = await self._rows()
         except CommandFailed as failed:
-            if failed.code not in _TEMPORARY:
+            if failed.code not in failure.TEMPORARY:
                 raise
             raise Unavailable(failed.message) from None
         self._keyspaces = [KeyspaceInfo.of(self._cluster, row) for row in rows]
@@ -88,7 +89,7 @@ class BackupScope(RestCluster):
                     raise
                 if failed.code == "NOT_FOUND" or await needs_upgrade(self._rest, failed, Feature.HISTORY):
                     raise Unavailable("snapshots need version 0.3 on every node") from None
-                if failed.code not in _TEMPORARY or time.monotonic() > deadline:
+                if failed.code not in failure.TEMPORARY or time.monotonic() > deadline:
                     raise
             await asyncio.sleep(PAUSE_SECONDS)
 

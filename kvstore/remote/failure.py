@@ -21,6 +21,9 @@ CONFLICT = 4
 UNKNOWN = 5
 INTERRUPTED = 130
 
+TEMPORARY = ("UNREACHABLE", "UNAVAILABLE", "OVERLOADED", "TIMEOUT")
+"""The codes of failures that may pass."""
+
 ACCESS_HINTS = {
     "UNAUTHENTICATED": "Pass a valid token with --token-file or KVCTL_TOKEN, or use --cert-file and --key-file",
     "FORBIDDEN": "kvctl whoami shows your role and grants",

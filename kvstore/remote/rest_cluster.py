@@ -41,7 +41,8 @@ class RestCluster(ShardReader):
                 for row in await self._rest.get("/v1/keyspaces", list[documents.Keyspace])
                 if row["name"] != LOCK_KEYSPACE  # each cut changes it again
             )
-        return Survey(cluster, keyspaces, routes.get("cluster_version", OLDEST), routes.get("time_offset_ms", 0))
+        version, offset_ms = routes.get("cluster_version", OLDEST), routes.get("time_offset_ms", 0)
+        return Survey(cluster, keyspaces, version, offset_ms, routes.get("role", "active"))
 
     async def descent(self) -> Descent:
         try:

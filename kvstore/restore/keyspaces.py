@@ -7,7 +7,7 @@ from urllib.parse import quote
 
 import msgspec
 
-from kvstore.backup.manifest import Keyspace, Manifest
+from kvstore.backup.manifest import KeyspaceSettings, Manifest
 from kvstore.base import documents
 from kvstore.base.errors import KeyspaceSuspended
 from kvstore.remote.failure import CommandFailed
@@ -48,20 +48,21 @@ async def prepare_keyspaces(rest: Rest, manifest: Manifest, existing: Rows) -> N
     """An existing keyspace keeps its own settings."""
     for keyspace in manifest.keyspaces:
         if keyspace.name not in existing:
-            await _create(rest, keyspace)
+            await create_keyspace(rest, keyspace.name, keyspace.settings, keyspace.replication_factor)
         elif not any(tenant.keyspace == keyspace.name for tenant in manifest.policy.tenants):  # restored later
             for name, value in msgspec.to_builtins(keyspace.settings).items():
                 if (current := existing[keyspace.name].get(name)) != value:
                     note(f"keyspace {keyspace.name} keeps {name} = {current}; the backup has {value}")
 
 
-async def _create(rest: Rest, keyspace: Keyspace) -> None:
-    body = msgspec.to_builtins(keyspace.settings)
-    if keyspace.replication_factor is not None:
-        body["replication_factor"] = keyspace.replication_factor
+async def create_keyspace(rest: Rest, name: str, settings: KeyspaceSettings, factor: int | None) -> int:
+    """Returns its number."""
+    body = msgspec.to_builtins(settings)
+    if factor is not None:
+        body["replication_factor"] = factor
     try:
-        await rest.change("PUT", f"/v1/keyspaces/{quote(keyspace.name, safe='')}", body)
+        return int((await rest.change("PUT", f"/v1/keyspaces/{quote(name, safe='')}", body))["number"])
     except CommandFailed as failed:
         if failed.code == "FORBIDDEN":
-            failed.hint = f"ask an administrator to create keyspace {keyspace.name} and give you an admin grant on it"
+            failed.hint = f"ask an administrator to create keyspace {name} and give you an admin grant on it"
         raise

@@ -10,7 +10,6 @@ Invariant: nothing locks the keyspace, so only reading it back shows that it hol
 
 from __future__ import annotations
 
-import asyncio
 import time
 from collections.abc import AsyncGenerator, Iterable, Iterator, Sequence
 from contextlib import aclosing
@@ -34,6 +33,7 @@ from kvstore.base.limits import (
 from kvstore.base.revision_floor import SECOND, at_time, floor_above
 from kvstore.operations import Item
 from kvstore.operations.snapshots import Lifetime
+from kvstore.remote.window import Window
 from kvstore.storage.keys import DATA
 from kvstore.storage.records import decode_data
 
@@ -220,27 +220,10 @@ class KeyspaceRestore:
             await self.send(b"", 0, [], [], grants[first : first + self.batch_records])
 
     async def write(self, advance: Advance) -> None:
-        in_flight: set[asyncio.Task[Written]] = set()
-        try:
+        async with Window(PARALLEL) as window:
             for batch, lifetimes, size in _batches(self._contents.rows(), self.batch_records):
-                in_flight.add(asyncio.ensure_future(self.send(batch[0].key, self.floor, batch, lifetimes)))
                 advance(len(batch), size)
-                if len(in_flight) >= PARALLEL:
-                    in_flight = await _first_done(in_flight)
-            while in_flight:
-                in_flight = await _first_done(in_flight)
-        finally:
-            for task in in_flight:
-                task.cancel()
-            await asyncio.gather(*in_flight, return_exceptions=True)
-
-
-async def _first_done(tasks: set[asyncio.Task[Written]]) -> set[asyncio.Task[Written]]:
-    """Wait for a task to finish, raise its error if any, and return the pending tasks."""
-    done, left = await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
-    for task in done:
-        task.result()
-    return left
+                await window.start(self.send(batch[0].key, self.floor, batch, lifetimes))
 
 
 def _batches(

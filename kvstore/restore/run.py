@@ -166,7 +166,7 @@ class RestoreRun:
         manifest, selection, skipped, left_out = self._source.manifest, self._source.selection, [], []
         if selection.settings:
             if self._origin.is_new("settings"):
-                skipped = await restore_settings(self._rest, manifest)
+                skipped = await restore_settings(self._rest, manifest.settings)
                 await self._origin.note_applied(["settings"])
         elif selection.is_full:
             left_out = list(await settings_left_out(self._rest, manifest))

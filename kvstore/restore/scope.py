@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import shlex
+from collections.abc import Mapping
 from contextlib import suppress
 from dataclasses import dataclass
 from typing import Any
@@ -118,14 +119,14 @@ async def restore_time_offset(rest: Rest, manifest: Manifest, *, is_empty: bool)
     return command
 
 
-async def restore_settings(rest: Rest, manifest: Manifest) -> list[str]:
+async def restore_settings(rest: Rest, settings: Mapping[str, Any]) -> list[str]:
     """Apply settings singly, because this version may not know them all. Returns the rejected names."""
     skipped = []
-    for name, value in _placement_settings(manifest).items():
+    for name, value in placement_settings(settings).items():
         try:
             await rest.change("PATCH", "/v1/settings", {name: value})
         except CommandFailed as failed:
-            if failed.exit_code == failure.UNKNOWN:
+            if failed.exit_code == failure.UNKNOWN or failed.code in failure.TEMPORARY:
                 raise
             note(f"skipped the setting {name} = {value}: {failed.message}")
             skipped.append(name)
@@ -134,7 +135,7 @@ async def restore_settings(rest: Rest, manifest: Manifest) -> list[str]:
 
 async def settings_left_out(rest: Rest, manifest: Manifest) -> dict[str, Any]:
     """The source's settings that the cluster lacks. Warns of them."""
-    wanted = _placement_settings(manifest)
+    wanted = placement_settings(manifest.settings)
     with suppress(CommandFailed):  # then all count as lacking
         for row in (await rest.get("/v1/settings", documents.Settings))["settings"] if wanted else ():
             if wanted.get(row["name"]) == row["value"]:
@@ -149,5 +150,5 @@ def _as_argument(value: object) -> str:
     return value if isinstance(value, str) else msgspec.json.encode(value).decode()
 
 
-def _placement_settings(manifest: Manifest) -> dict[str, Any]:
-    return {name: value for name, value in manifest.settings.items() if name not in (PER_SHARD, RESTORING, TIME_OFFSET)}
+def placement_settings(settings: Mapping[str, Any]) -> dict[str, Any]:
+    return {name: value for name, value in settings.items() if name not in (PER_SHARD, RESTORING, TIME_OFFSET)}

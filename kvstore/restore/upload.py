@@ -1,4 +1,4 @@
-"""Posts to /v1/restore, for a restore and for an import from etcd.
+"""Posts to the shards of a keyspace, for a restore, an import from etcd or a standby.
 
 Invariant: every request is idempotent, so it is repeated even if its outcome is unknown.
 Invariant: a request is given up only after STUCK_SECONDS in which no other succeeded, beyond the longest wait that the
@@ -43,8 +43,15 @@ class Uploader:
     """For one keyspace. Requests may run concurrently."""
 
     def __init__(
-        self, rest: Rest, session: aiohttp.ClientSession, keyspace: str, *, answer_seconds: float | None = None
+        self,
+        rest: Rest,
+        session: aiohttp.ClientSession,
+        keyspace: str,
+        *,
+        answer_seconds: float | None = None,
+        path: str = "/v1/restore",
     ) -> None:
+        self._path = path
         self._rest = rest
         self._session = session
         self._keyspace = keyspace
@@ -61,7 +68,7 @@ class Uploader:
     async def post(
         self,
         key: bytes,
-        fields: Sequence[object],
+        fields: Sequence[object] | msgspec.Struct,
         *,
         final: Collection[str] = (),
         needs: Feature | None = None,
@@ -116,7 +123,7 @@ class Uploader:
             note(f"keyspace {self._keyspace}: waiting, because {failed.message}; to go faster, run {raise_it}")
 
     async def _send(self, endpoint: str, body: bytes, method: str) -> dict[str, Any]:
-        url = f"{endpoint}/v1/restore/{quote(self._keyspace, safe='')}?timeout_ms={TIMEOUT_MS}"
+        url = f"{endpoint}{self._path}/{quote(self._keyspace, safe='')}?timeout_ms={TIMEOUT_MS}"
         seconds = transfer_seconds_max(len(body), self._answer_seconds) if self._slow else self._answer_seconds
         timeout = aiohttp.ClientTimeout(total=seconds, connect=CONNECT_SECONDS)
         try:

@@ -16,6 +16,7 @@ from tests.cli.doctor import THROTTLED, checks, damage, disk, evidence, row
 from tests.cli.sample_documents import replica, status
 
 DAY = 86_400
+STANDBY = {"problem": None, "lag_limit_seconds": 300, "keyspaces": [{"name": "default", "lag_seconds": 301}]}
 
 
 class Node:
@@ -117,6 +118,8 @@ ALERTS = {
     "KvstoreArchiveBehind": ("archive_behind", lambda: having(archives=[ARCHIVE])),
     "KvstoreArchiveShared": ("archive_shared", lambda: having(archives=[{**ARCHIVE, "shared_with": "main"}])),
     "KvstoreArchiveReplaced": ("archive_replaced", lambda: having(archives=[{**ARCHIVE, "replaced_seconds": 0}])),
+    "KvstoreStandbyBehind": ("standby_behind", lambda: having(role="standby", standby=STANDBY)),
+    "KvstoreSiteClosed": ("site_closed", lambda: having(role="fenced")),
     "KvstoreNodeRestarted": ("node_restarted", lambda: restarted(900)),
 }
 

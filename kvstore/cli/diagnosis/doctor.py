@@ -94,6 +94,7 @@ def diagnose(evidence: Evidence) -> list[Finding]:
         doctor_capacity.slow_nodes,
         doctor_capacity.overload,
         doctor_backups.archives,
+        doctor_backups.sites,
         doctor_backups.unfinished_restores,
         doctor_refusals.certificates,
         doctor_refusals.credentials,

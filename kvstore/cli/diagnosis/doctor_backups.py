@@ -1,12 +1,23 @@
-"""The checks of `kvctl doctor` for archives and restores."""
+"""The checks of `kvctl doctor` for archives, standbys and restores."""
 
 from __future__ import annotations
 
 import shlex
 from collections.abc import Iterator
 
+from kvstore.base.site import CONDITIONS
 from kvstore.base.text import counted, duration_text
-from kvstore.cli.diagnosis.evidence import WARNING, Evidence, Finding
+from kvstore.cli.diagnosis.evidence import BAD, REMARK, WARNING, Evidence, Finding
+
+_NEXT_FOR_ROLE = {
+    "fenced": [
+        "kvctl backup DIR  # if another cluster was promoted, this keeps the writes that it lacks",
+        "kvctl standby demote URL  # finishes a demotion, and lets the cluster become the standby",
+        "kvctl standby promote URL  # or else: serve clients again",
+    ],
+    "demoted": ["kvctl standby promote URL  # on the standby, or here to undo the demotion"],
+    "promoting": ["unless it is still running, repeat kvctl standby promote URL"],
+}
 
 
 def archives(evidence: Evidence) -> Iterator[Finding]:
@@ -61,6 +72,38 @@ def archives(evidence: Evidence) -> Iterator[Finding]:
                 else "on the follower's machine: systemctl status kvstore-archive; journalctl -u kvstore-archive -n 50",
                 f"if it was stopped on purpose: kvctl archive forget {url}",
             ],
+        )
+
+
+def sites(evidence: Evidence) -> Iterator[Finding]:
+    role, standby = evidence.role, evidence.standby
+    if role != "active":
+        yield Finding(
+            check="site_closed",
+            level=BAD if role in ("fenced", "promoting") else REMARK,
+            what=f"the cluster {CONDITIONS.get(role, role)}",
+            why="it refuses clients",
+            next=_NEXT_FOR_ROLE.get(role, ["kvctl standby status"]),
+        )
+    if standby is None:
+        return
+    logs = "on the applier's machine: systemctl status kvstore-archive; journalctl -u kvstore-archive -n 50"
+    if standby["problem"]:
+        yield Finding(
+            check="standby_failing",
+            level=WARNING,
+            what=f"the applier's last round failed: {standby['problem']}",
+            why="the standby falls behind, and a promotion needs --force",
+            next=[logs],
+        )
+    if behind := [one for one in standby["keyspaces"] if one["lag_seconds"] > standby["lag_limit_seconds"]]:
+        others = f", and {counted(len(behind) - 1, 'other keyspace')} too" if len(behind) > 1 else ""
+        yield Finding(
+            check="standby_behind",
+            level=WARNING,
+            what=f"the standby is {duration_text(behind[0]['lag_seconds'])} behind in {behind[0]['name']}{others}",
+            why="a failover would lose the writes of that time, unless the archive has them",
+            next=[logs, "on the active site, whose follower may have stopped: kvctl doctor"],
         )
 
 

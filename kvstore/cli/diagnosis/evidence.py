@@ -82,6 +82,8 @@ class Evidence:
     keyspaces: list[documents.Keyspace] = field(default_factory=list)
     credentials: list[documents.Credential] = field(default_factory=list)
     archives: list[documents.Archive] = field(default_factory=list)
+    role: str = "active"
+    standby: documents.Standby | None = None
     keyspace: str = DEFAULT_KEYSPACE_NAME  # whose workflow runs are checked
     backlog: Backlog | None = None
     drains: dict[str, documents.Drain] = field(default_factory=dict)  # by node
@@ -188,6 +190,15 @@ async def _archives(rest: Rest, evidence: Evidence) -> None:
         evidence.archives = await _get(rest, evidence, "/v1/archives", list[documents.Archive], checks) or []
 
 
+async def _standby(rest: Rest, evidence: Evidence) -> None:
+    """The role comes with the routes, which need no leader and no upgrade."""
+    checks = ("site_closed", "standby_behind", "standby_failing")
+    if routes := await _get(rest, evidence, "/v1/routes", documents.Routes, checks):
+        evidence.role = routes.get("role", "active")
+    if evidence.role == "standby":
+        evidence.standby = await _get(rest, evidence, "/v1/standby", documents.Standby, checks[1:])
+
+
 async def _drains(rest: Rest, evidence: Evidence) -> None:
     async def ask(name: str) -> None:
         if progress := await _get(rest, evidence, f"/v1/members/{name}/drain", documents.Drain, ("draining",)):
@@ -201,12 +212,15 @@ async def _as_caller(target: Target, rest: Rest, evidence: Evidence) -> None:
     """Asks for the caller's rights first, because a refusal would be audited and counted."""
     if evidence.observed.hello["version"].startswith(("0.1.", "0.2.")):  # no authentication, no workflows
         return
-    if caller := await _get(rest, evidence, "/v1/whoami", documents.Caller, ("credential", *OF_RUNS)):
+    asked = _get(rest, evidence, "/v1/whoami", documents.Caller, ("credential", *OF_RUNS))
+    if caller := (await asyncio.gather(asked, _standby(rest, evidence)))[0]:
         answering = replace(target, addresses=rest.endpoints)  # those that were late come last
         await asyncio.gather(_credentials(rest, evidence, caller), _runs(answering, evidence, caller))
 
 
 async def _runs(target: Target, evidence: Evidence, caller: documents.Caller) -> None:
+    if evidence.role != "active":  # it has no workers, and refuses the reads
+        return
     prefixes = [field_bytes(one, "prefix") for one in caller["grants"] if one["keyspace"] == target.keyspace]
     if caller["authentication"] and caller["role"] != "admin" and not any(map(ROOT.startswith, prefixes)):
         why = f"reading runs requires the grant {target.keyspace}:read:{ROOT.decode()}"

@@ -1,0 +1,320 @@
+"""Keeps a standby current: in each round it applies the configuration, and then every keyspace's newest cut.
+
+Invariant: every file of a cut is read and checked before its first write. Increments stay in memory or in temporary
+           files, so they are finished even if the archive is lost meanwhile.
+Invariant: one keyspace's cuts are in memory at a time, and its failure does not keep the others from theirs.
+Invariant: only the applier that the cluster names changes it. Another waits until that one falls silent.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import secrets
+from collections.abc import AsyncIterator, Callable, Iterator
+from contextlib import ExitStack, asynccontextmanager, contextmanager, suppress
+from dataclasses import dataclass
+from functools import partial
+from typing import Any
+
+import aiohttp
+from msgspec.structs import replace
+
+from kvstore.archive.catalog import NotRestorable
+from kvstore.archive.cuts import ClusterManifest, KeyspaceInfo
+from kvstore.archive.merge import Merge
+from kvstore.archive.ownership import Refused
+from kvstore.archive.view import revision_of
+from kvstore.backup.encryption import KeyMismatch
+from kvstore.backup.fetch import Blocking
+from kvstore.backup.frames import BackupDamaged, LeaseGrant
+from kvstore.backup.scratch import ScratchFailed
+from kvstore.backup.store import Store, StoreError
+from kvstore.base import documents
+from kvstore.base.ids import DEFAULT_KEYSPACE_NAME
+from kvstore.base.site import PROBLEM_CHARS_MAX, AppliedCut, Following, KeyspaceCut
+from kvstore.base.tasks import Tasks
+from kvstore.base.times import format_ms
+from kvstore.meta.desired_state import FACTOR_PREFIX
+from kvstore.remote import failure
+from kvstore.remote.archive_reports import location_of
+from kvstore.remote.failure import CommandFailed
+from kvstore.restore.archive_source import parallel_for
+from kvstore.restore.keyspaces import create_keyspace
+from kvstore.standby.configuration import mirror_policy, mirror_settings
+from kvstore.standby.ledger import Ledger, patiently
+from kvstore.standby.shards import CutWriter, Overtaken
+from kvstore.standby.source import Source, Step
+
+logger = logging.getLogger("kvstore.archive")
+
+POLLS_PER_INTERVAL = 4
+POLL_SECONDS = (0.05, 5.0)  # the least and the most
+BUSY_REPORT_SECONDS = 1.0  # while a round lasts
+REPORT_SECONDS = 10.0
+SILENT_SECONDS = 30.0  # before a waiting applier takes over
+ATTEMPTS_MAX = 3  # at one cut, each with a higher revision
+ARCHIVE_ERRORS = (StoreError, BackupDamaged, KeyMismatch, NotRestorable, Refused, ScratchFailed, OSError)
+
+
+@dataclass(frozen=True, slots=True)
+class Link:
+    """A cluster and an archive."""
+
+    ledger: Ledger
+    session: aiohttp.ClientSession
+    url: str
+    location: Store
+    history: str | None
+    blocking: Blocking
+
+    async def source(self, *lineage: str, prefer: str = "") -> Source:
+        return await self.blocking(partial(Source.open, self.location, self.history, lineage, prefer=prefer))
+
+
+class Applier:
+    """For a cluster whose role is standby."""
+
+    def __init__(self, link: Link) -> None:
+        self._link = link
+        self._ledger = link.ledger
+        self._id = secrets.token_hex(8)
+        self._now = asyncio.get_running_loop().time
+        self._report = Following(applier=self._id, location="")  # what the cluster is told next
+        self._reported_at = 0.0
+        self._configured: object = None  # the manifest and keyspaces of the last `_configure`
+        self._keyspaces: dict[str, documents.Keyspace] = {}
+        self.applied = 0  # steps, so far
+
+    # -- the applier's place
+
+    async def take_over(self) -> None:
+        """From the applier that the ledger has last read. Raises CommandFailed."""
+        assert self._ledger.following is not None
+        self._report = replace(
+            self._ledger.following, applier=self._id, location=location_of(self._link.url), applying=0
+        )
+        self._configured = None
+        await self._send()
+
+    async def resign(self) -> None:
+        """So that a waiting applier continues at once. Raises CommandFailed."""
+        await self.confirm()
+        await self._send(applier="")
+
+    async def confirm(self) -> None:
+        """Read the ledger. Raises CommandFailed if another applier has taken over."""
+        await self._ledger.read()
+        if self._ledger.following is None or self._ledger.following.applier != self._id:
+            raise CommandFailed("CONFLICT", "another applier or promotion has taken over", exit_code=failure.CONFLICT)
+
+    async def _send(self, *cuts: KeyspaceCut, **changes: Any) -> None:
+        self._report = replace(self._report, **changes)
+        await self._ledger.change(following=self._report, cuts=cuts)
+        self._reported_at = self._now()
+
+    async def run(self) -> None:
+        """Until the cluster is active. Failures are logged and reported to the cluster, and the round is repeated."""
+        ledger, logged = self._ledger, ""
+        heard, heard_at = ledger.turn, self._now() - SILENT_SECONDS  # at its start, it displaces any other
+        while True:
+            problems: list[str] = []
+            try:
+                await ledger.read()
+                if ledger.role != "standby" and ledger.role != "promoting":
+                    return
+                if ledger.turn != heard and self._report.location:
+                    heard, heard_at = ledger.turn, self._now()
+                holder = ledger.following.applier if ledger.following else None
+                if holder == "" or (holder not in (None, self._id) and self._now() >= heard_at + SILENT_SECONDS):
+                    await self.take_over()
+                    holder = self._id
+                problems = await self.round() if holder == self._id else ["waiting for another applier or a promotion"]
+            except CommandFailed as failed:
+                problems = [failed.message]
+            if (text := "; ".join(problems[:3])) != logged:
+                logger.log(logging.WARNING if text else logging.INFO, "%s", text or "working again")
+                logged = text
+            await asyncio.sleep(self._poll_seconds())
+
+    def _poll_seconds(self) -> float:
+        return min(max(POLL_SECONDS[0], (self._report.interval_seconds or 1) / POLLS_PER_INTERVAL), POLL_SECONDS[1])
+
+    # -- one round
+
+    async def round(self) -> list[str]:
+        """Returns what has failed. Raises CommandFailed if the cluster takes no report, or has another applier."""
+        problems: list[str] = []
+        async with self.reporting():
+            with _noting(problems, self._link.url):
+                await self._follow(await self.source(), problems)
+        self._report = replace(self._report, problem=ascii(problems[0])[1:-1][:PROBLEM_CHARS_MAX] if problems else "")
+        if self._report != self._ledger.following or self._now() >= self._reported_at + REPORT_SECONDS:
+            await self._send()
+        return problems
+
+    @asynccontextmanager
+    async def reporting(self) -> AsyncIterator[None]:
+        """Show that this applier is alive. A report is not cancelled, since the ledger would not know its turn."""
+        ended, tasks = asyncio.Event(), Tasks()
+
+        async def keep_reporting() -> None:
+            while not ended.is_set():
+                with suppress(TimeoutError):
+                    await asyncio.wait_for(ended.wait(), BUSY_REPORT_SECONDS)
+                if not ended.is_set():
+                    with suppress(CommandFailed):  # the round's next change fails too
+                        await self._send()
+
+        task = tasks.spawn(keep_reporting())
+        try:
+            yield
+            ended.set()
+            await task
+        finally:
+            await tasks.close()
+
+    async def source(self) -> Source:
+        """Raises CommandFailed and ARCHIVE_ERRORS."""
+        report = self._report
+        source = await self._link.source(*filter(None, [report.source]), prefer=report.archive)
+        source.require_whole_cluster()
+        if source.archive.id == report.archive and source.manifest.number < report.manifest:
+            raise BackupDamaged(f"the archive has lost its manifest {report.manifest}, or is an older copy")
+        return source
+
+    async def _follow(self, source: Source, problems: list[str]) -> None:
+        manifest, report = source.manifest, self._report
+        wanted = {name: series for series, name in manifest.keyspaces.items()}
+        self._keyspaces = await self._ledger.keyspaces()
+        # A keyspace that the standby lacks is behind from when it first appeared.
+        appeared = {name: manifest.time_ms for name in wanted if name not in self._keyspaces}
+        self._report = replace(
+            report,
+            archive=manifest.archive,
+            manifest=manifest.number,
+            source=manifest.cluster
+            if report.source
+            else "",  # until it has data, any archive may take this one's place
+            interval_seconds=manifest.interval_ms / 1_000,
+            kept=tuple(sorted({*report.kept} - {one.name for one in manifest.policy.credentials})),
+            current_ms=appeared | {name: at_ms for name, at_ms in report.current_ms.items() if name in wanted},
+        )
+        for name in list(self._keyspaces):
+            cut = self._cut_of(name)
+            if name not in wanted or (cut and cut.cluster == manifest.cluster and cut.series != wanted[name]):
+                await self._delete(name)
+        with _noting(problems, "credentials, limits and settings"):  # first, so that a revocation waits for no load
+            await self._configure(manifest)
+        for name, series in sorted(wanted.items(), key=lambda item: self._cut_of(item[0]) is None):
+            with _noting(problems, f"keyspace {name}"):
+                await self._advance(source, name, series)
+            if (cut := self._cut_of(name)) is not None and cut.is_whole:
+                self._report = replace(
+                    self._report, current_ms=self._report.current_ms | {name: source.current_ms(cut)}
+                )
+        if not problems:
+            await self._configure(manifest)
+
+    def _cut_of(self, name: str) -> AppliedCut | None:
+        return self._ledger.cuts.get(self._keyspaces[name]["number"]) if name in self._keyspaces else None
+
+    async def _delete(self, name: str) -> None:
+        if name != DEFAULT_KEYSPACE_NAME:
+            await self._ledger.change(deleted=(self._keyspaces.pop(name)["number"],))
+            logger.info("%s: deleted the keyspace", name)
+
+    async def _configure(self, manifest: ClusterManifest) -> None:
+        state = manifest.checksum, [row["number"] for row in self._keyspaces.values()]
+        if state != self._configured:
+            await self._send()  # so a credential that the archive has replaced no longer counts as the standby's own
+            await mirror_policy(self._ledger, manifest, self._keyspaces, self._report.kept)
+            await mirror_settings(self._ledger, manifest, self._keyspaces)
+            self._configured = state
+
+    # -- one keyspace
+
+    async def _advance(self, source: Source, name: str, series: str) -> None:
+        blocking, applied = self._link.blocking, self._cut_of(name)
+        if applied and applied.series != series and not await blocking(partial(source.has_cut, series)):
+            series = applied.series  # its successor, in a new owner, has no base yet
+        with ExitStack() as stack:
+            try:
+                fetched = await self._fetch(stack, source, partial(source.step, series, applied))
+            except BackupDamaged:  # a merged base may have passed the damage
+                whole = await blocking(partial(source.step, series, applied, may_skip_base=False))
+                if not (applied and whole and whole.chain[0].number > applied.number):
+                    raise
+                fetched = await self._fetch(stack, source, lambda: whole)
+            if fetched is not None:
+                await self._prepare_keyspace(source.manifest, name, fetched[0].head.keyspace)
+                await self._apply(name, *fetched)
+
+    async def _fetch(
+        self, stack: ExitStack, source: Source, find: Callable[[], Step | None]
+    ) -> tuple[Step, Merge, list[LeaseGrant]] | None:
+        if (step := await self._link.blocking(find)) is None:
+            return None
+        if step.is_load:
+            logger.info("%s: loading cut %d", step.head.keyspace.name, step.head.number)
+        merge = stack.enter_context(Merge(source.archive.store, step.chain, parallel=parallel_for(self._link.url)))
+        await self._link.blocking(merge.check)
+        return step, merge, await self._link.blocking(merge.leases)
+
+    async def _prepare_keyspace(self, manifest: ClusterManifest, name: str, info: KeyspaceInfo) -> None:
+        settings, row = info.settings, self._keyspaces.get(name)
+        if row and (row["kind"], row["long_keys"]) != (settings.kind, settings.long_keys or settings.kind == "etcd"):
+            await self._delete(name)
+        if name not in self._keyspaces:
+            factor = manifest.settings.get(FACTOR_PREFIX + name)
+            await self._send()  # a displaced applier stops here
+            await patiently(partial(create_keyspace, self._ledger.rest, name, settings, factor))
+            self._keyspaces = await self._ledger.keyspaces()
+
+    async def _apply(self, name: str, step: Step, merge: Merge, grants: list[LeaseGrant]) -> None:
+        link, head, number, old = self._link, step.head, self._keyspaces[name]["number"], self._cut_of(name)
+        begun = AppliedCut(archive=head.archive, cluster=head.keyspace.cluster, series=head.keyspace.series)
+        clock_ms, highest = 0, old.fence if old else 0
+        if old and not step.is_load:
+            begun, clock_ms = old, old.clock_ms + sum(cut.elapsed_ms for cut in step.chain)
+        try:
+            for attempts_left in reversed(range(ATTEMPTS_MAX)):
+                begun = replace(begun, target=head.checksum, fence=max(revision_of(head), highest + 1))
+                await self._send(
+                    KeyspaceCut(number, begun), applying=begun.fence, source=self._report.source or begun.cluster
+                )
+                writer = CutWriter(self._ledger, link.session, name, begun.fence)
+                try:
+                    # A TTL was read up to `read_ms` after the cut, and must not end early by that much.
+                    rows = await writer.write_keys(
+                        merge, link.blocking, is_whole=step.is_load, is_etcd=head.keyspace.settings.kind == "etcd",
+                        clock_ms=clock_ms + head.read_ms,
+                    )  # fmt: skip
+                    await writer.write_leases(merge, grants)
+                    break
+                except Overtaken as error:
+                    if not attempts_left:
+                        raise
+                    highest = error.revision
+        finally:
+            self._report = replace(self._report, applying=0)
+        done = replace(
+            begun, number=head.number, checksum=head.checksum, time_ms=head.time_ms, revision=revision_of(head),
+            restoring=head.keyspace.restoring, clock_ms=clock_ms, target="",
+        )  # fmt: skip
+        await self._send(KeyspaceCut(number, done), current_ms=self._report.current_ms | {name: head.time_ms})
+        self.applied += 1
+        logger.info("%s: applied cut %d of %s: keys=%d", name, head.number, format_ms(head.time_ms), rows)
+
+
+@contextmanager
+def _noting(problems: list[str], subject: str) -> Iterator[None]:
+    """A conflict passes, because it means that another process has taken over."""
+    try:
+        yield
+    except CommandFailed as failed:
+        if failed.code == "CONFLICT":
+            raise
+        problems.append(f"{subject}: {failed.message}")
+    except (*ARCHIVE_ERRORS, Overtaken) as error:
+        problems.append(f"{subject}: {error}")

@@ -1,0 +1,92 @@
+"""Reads and changes a cluster's role and a standby's progress, through /v1/standby.
+
+Invariant: a change fails with CONFLICT unless this ledger has made, or read, the one before it.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import secrets
+from collections.abc import Awaitable, Callable
+from functools import partial
+from typing import Any, TypeVar
+
+import msgspec
+
+from kvstore.base import documents
+from kvstore.base.errors import UpgradePending
+from kvstore.base.ids import LOCK_KEYSPACE
+from kvstore.base.site import AppliedCut, Following, SiteChange
+from kvstore.base.versions import OLDEST, ClusterVersion, Feature
+from kvstore.remote.failure import TEMPORARY, CommandFailed
+from kvstore.remote.rest import Rest
+
+PATIENCE_SECONDS = 60.0
+PAUSE_SECONDS = 0.2
+
+T = TypeVar("T")
+
+
+async def patiently(attempt: Callable[[], Awaitable[T]]) -> T:
+    """Repeat an idempotent request through an election or a restart. Raises CommandFailed."""
+    now = asyncio.get_running_loop().time
+    deadline = now() + PATIENCE_SECONDS
+    while True:
+        try:
+            return await attempt()
+        except CommandFailed as failed:
+            if failed.code not in TEMPORARY or failed.fields.get("reason") == UpgradePending.reason or now() > deadline:
+                raise
+        await asyncio.sleep(PAUSE_SECONDS)
+
+
+class Ledger:
+    """Call `open` first. The coroutines raise CommandFailed."""
+
+    def __init__(self, rest: Rest) -> None:
+        self.rest = rest
+        self._changing = asyncio.Lock()
+        self.cluster = ""
+        self.role = "active"
+        self.epoch = self.turn = self.since_ms = 0
+        self.following: Following | None = None
+        self.cuts: dict[int, AppliedCut] = {}  # by keyspace number
+        self.unfinished: list[str] = []  # the keyspaces that equal no cut, as of the last `read`
+
+    async def open(self) -> None:
+        routes = await self.rest.routes()
+        if not (version := ClusterVersion(routes.get("cluster_version", OLDEST))).allows(Feature.STANDBY):
+            raise CommandFailed("REFUSED", version.refusal(Feature.STANDBY))
+        self.cluster = routes["cluster_id"]
+        await self.read()
+
+    async def read(self) -> None:
+        async with self._changing:
+            status = await self.get("/v1/standby", documents.Standby)
+            self.role, self.epoch, self.turn = status["role"], status["epoch"], status["turn"]
+            self.since_ms = status["since_ms"]
+            self.following = msgspec.convert(status["following"], Following | None)
+            rows = status["keyspaces"]
+            self.cuts = {row["number"] or 0: msgspec.convert(row["cut"], AppliedCut) for row in rows if row["cut"]}
+            self.unfinished = sorted(row["name"] for row in rows if row["state"] in ("applying", "loading"))
+
+    async def change(self, **fields: Any) -> None:
+        """Takes the fields of a SiteChange."""
+        async with self._changing:
+            change = SiteChange(turn=self.turn + 1, id=secrets.token_hex(8), **fields)
+            send = partial(self.rest.change, "POST" if change.is_report else "PATCH", "/v1/standby", change)
+            answer = await patiently(lambda: send(kind=documents.SiteChanged))
+            self.role, self.epoch, self.turn = answer["role"], answer["epoch"], change.turn
+            self.following = change.following or self.following
+            self.cuts |= {one.keyspace: one.cut for one in change.cuts}
+
+    async def get(self, path: str, kind: type[T]) -> T:
+        return await patiently(partial(self.rest.get, path, kind))
+
+    async def time_ms(self) -> int:
+        return (await patiently(self.rest.routes))["time_ms"]
+
+    async def keyspaces(self) -> dict[str, documents.Keyspace]:
+        """By name, without the one that each site has for itself."""
+        rows = await self.get("/v1/keyspaces", list[documents.Keyspace])
+        return {row["name"]: row for row in rows if row["name"] != LOCK_KEYSPACE}

@@ -1,0 +1,130 @@
+"""Finds what a standby has to apply next. Every call blocks, and may raise the archive's errors.
+
+Invariant: increments are used only if they link to the very cut that the keyspace has, and include any that it has
+           begun. Otherwise the keyspace is loaded again.
+Invariant: a standby never goes back to an earlier cut of a series, as an older copy of the archive would offer.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import dataclass
+from typing import NamedTuple
+
+from kvstore.archive import cuts
+from kvstore.archive.catalog import Archive, Chain, NoArchive, Series
+from kvstore.archive.cuts import ClusterManifest, Cut, IdleRecord
+from kvstore.archive.histories import history_at
+from kvstore.archive.location import read_histories
+from kvstore.archive.ownership import current_histories, is_related
+from kvstore.backup.frames import BackupDamaged
+from kvstore.backup.store import Store
+from kvstore.base.site import AppliedCut
+from kvstore.remote.failure import CommandFailed
+
+
+class Step(NamedTuple):
+    head: Cut
+    chain: Chain  # its increments since the applied cut, or all that it needs
+
+    @property
+    def is_load(self) -> bool:
+        return self.chain[0].kind == "base"
+
+
+@dataclass(frozen=True, slots=True)
+class Source:
+    """One history of an archive, with the newest manifest and idle record at the time of `open`."""
+
+    archive: Archive
+    manifest: ClusterManifest
+    idle: IdleRecord | None
+
+    @classmethod
+    def open(cls, location: Store, history: str | None, lineage: Sequence[str], *, prefer: str = "") -> Source:
+        """The history that one of `lineage` has written to, if that is given.
+
+        Among several, `prefer` is the id of an archive, or of its owner. Also raises CommandFailed.
+        """
+        histories, unreadable = read_histories(location)
+        found = {name: one.newest for name, one in current_histories(histories).items() if history in (None, name)}
+        if not found:
+            raise next(iter(unreadable.values()), NoArchive(f"there is no {'such history' if history else 'archive'}"))
+        names = [name for name, one in found.items() if not lineage or is_related(one, lineage[0], lineage[1:])]
+        if not names:
+            owner = next(iter(found.values())).cluster
+            message = f"the archive belongs to cluster {owner}, which is not related to this cluster's data"
+            raise CommandFailed("REFUSED", message, hint="check the archive's URL")
+        names = [name for name in names if prefer in (found[name].archive, found[name].cluster)] or names
+        if len(names) > 1:
+            hint = "choose one with --history ID; kvctl archive list shows their clusters and times"
+            raise CommandFailed("REFUSED", f"the archive holds several histories: {', '.join(names)}", hint=hint)
+        archive = Archive(history_at(location, names[0]))
+        manifest = archive.cluster_at()  # an older one is no substitute: it may have a revoked credential
+        archive.id = manifest.archive
+        return cls(archive, manifest, archive.idle_record())
+
+    def require_whole_cluster(self) -> None:
+        """Raises CommandFailed."""
+        if self.manifest.only:
+            message = "the archive's follower runs with --only, so it stores no credentials, limits or other keyspaces"
+            raise CommandFailed("REFUSED", message, hint="a standby needs a follower without that option")
+        if self.manifest.format < cuts.LINEAGE_FORMAT:
+            raise CommandFailed("REFUSED", "the archive does not list its keyspaces", hint="upgrade the active site")
+
+    def has_cut(self, series: str) -> bool:
+        return bool(self.archive.series(series).numbers)
+
+    def current_ms(self, applied: AppliedCut) -> int:
+        """When the keyspace was last known to equal that cut."""
+        number, until_ms = self._seen(applied.series) if applied.archive == self.archive.id else (0, 0)
+        return max(applied.time_ms, until_ms if number == applied.number else 0)
+
+    def _seen(self, series: str) -> tuple[int, int]:
+        return self.idle.unchanged.get(series, (0, 0)) if self.idle else (0, 0)
+
+    def is_last(self, series: str, applied: AppliedCut | None) -> bool:
+        """Whether that is the cut that a demoted owner has named as its last, or a later one."""
+        number, checksum = self.manifest.released[series]
+        if applied is None or not applied.is_whole or (applied.archive, applied.series) != (self.archive.id, series):
+            return False
+        return applied.checksum == checksum or applied.number > number
+
+    def step(self, series_id: str, applied: AppliedCut | None, *, may_skip_base: bool = True) -> Step | None:
+        """None if the keyspace has the series' newest cut, or if there is none yet."""
+        archive = self.archive
+        if applied and (not applied.checksum or (applied.archive, applied.series) != (archive.id, series_id)):
+            applied = None
+        if applied and applied.is_whole and not self._may_have_more(applied):
+            return None
+        series = archive.series(series_id)
+        head = self._head(series)
+        if head and applied and head.number < applied.number:
+            raise BackupDamaged(f"{cuts.cut_name(series_id, applied.number)} is missing, although it has been applied")
+        if head is None or (applied and applied.is_whole and head.checksum == applied.checksum):
+            if (number := self._seen(series_id)[0]) > series.last:
+                raise BackupDamaged(f"{cuts.cut_name(series_id, number)} is missing")
+            return None
+        increments = self._increments(series, applied, head) if applied and may_skip_base else ()
+        return Step(head, increments or archive.chain(series, head.number))
+
+    def _may_have_more(self, applied: AppliedCut) -> bool:
+        """An idle keyspace costs one short listing."""
+        series = applied.series
+        if self._seen(series)[0] > applied.number or (
+            series in self.manifest.released and not self.is_last(series, applied)
+        ):
+            return True
+        return bool(self.archive.store.list(f"cuts/{series}/", cuts.cut_name(series, applied.number + 1)))
+
+    def _head(self, series: Series) -> Cut | None:
+        newest = (self.archive.cut(series.id, number) for number in reversed(series.numbers))
+        return next((cut for cut in newest if cut.kind != "end"), None)
+
+    def _increments(self, series: Series, applied: AppliedCut, head: Cut) -> Chain:
+        if applied.number < max(series.floor, head.base):
+            return ()
+        chain = tuple(self.archive.cut(series.id, number) for number in range(applied.number + 1, head.number + 1))
+        checksums = [applied.checksum, *(cut.checksum for cut in chain)]
+        is_linked = [cut.previous for cut in chain] == checksums[:-1] and all(cut.kind == "increment" for cut in chain)
+        return chain if is_linked and applied.target in ("", *checksums) else ()

@@ -1,0 +1,206 @@
+"""Planned switches, failovers and the way back, as the manual has them."""
+
+import secrets
+import threading
+import time
+import urllib.error
+import urllib.request
+from pathlib import Path
+
+import pytest
+
+from kvstore.base.errors import KVError, Unavailable
+from kvstore.client import SyncClient
+from kvstore.recipes import Lock
+from kvstore.testing.polling import eventually
+from tests.archive.follower_process import ROOT, contents
+from tests.archive.s3_server import imitate, s3_server, s3_url  # noqa: F401
+from tests.standby.sites import end, site  # noqa: F401
+
+pytestmark = pytest.mark.slow
+
+
+def http(url, path, body=None):
+    request = urllib.request.Request(url + path, body, {"Authorization": f"Bearer {ROOT}"})
+    try:
+        with urllib.request.urlopen(request, timeout=10) as answer:
+            return answer.status, answer.read()
+    except urllib.error.HTTPError as error:
+        with error:
+            return error.code, error.read()
+
+
+def write_until_refused(kv, acknowledged, name):
+    try:
+        for number in range(10**9):
+            kv.put(key := f"{name}/{number:06}", "x")
+            acknowledged.append(key.encode())
+    except KVError:
+        return
+
+
+def test_switches_lose_no_acknowledged_write_and_tokens_rise(site):  # noqa: F811
+    old, new = site("a", 3), site("b", 3)
+    old("shards", "split", "--at", "m")
+    old.cut()
+    for one in (old, new):
+        one.standby_follow("--and-archive")
+    acknowledged, tokens = [], []
+    for turn in range(3):
+        new.await_role("standby")
+        with old.client(timeout=2) as kv:
+            with Lock(kv, "lock", 5) as lock:
+                tokens.append(lock.token)
+            writers = [
+                threading.Thread(target=write_until_refused, args=(kv, acknowledged, f"{first}{turn}"))
+                for first in "az"
+            ]
+            for writer in writers:
+                writer.start()
+            count = len(acknowledged)
+            eventually(lambda count=count: len(acknowledged) > count + 50)
+            old.demote()
+            for writer in writers:
+                writer.join()
+        assert new.promote()["complete"]
+        assert set(acknowledged) <= new.contents()["default"].keys()
+        old, new = new, old
+    assert tokens == sorted(set(tokens))
+    old("archive", "verify", "arc")
+    old("check")
+
+
+def test_a_failover_keeps_a_cut_and_the_old_site_is_fenced_and_returns_as_the_standby(site):  # noqa: F811
+    old, new = site("a"), site("b")
+    old("put", "archived", "1")
+    cuts, follower, applier = old.cut(), old.archive_follow(), new.standby_follow()
+    new.await_cuts(cuts)
+    eventually(lambda: "following" in Path("a.log").read_text())
+    assert "still being archived" in new.refusal("promote")
+    end(follower)
+    archived = old.contents()
+    with old.client() as kv:
+        unarchived = kv.put("lost", "2")
+
+    assert not new.promote()["complete"]
+    assert (applier.wait(30), new.contents()) == (0, archived)
+    with new.client() as kv:
+        assert kv.put("later", "3") > unarchived
+    assert "already active" in new("standby", "promote", "arc").stdout
+
+    old("put", "lost", "3")  # nothing has told it yet
+    follower = old.standby_follow("--and-archive")
+    old.await_role("fenced")
+    assert b"not_active" in http(old.cluster.endpoints[0], "/v1/kv/default/lost")[1]
+    assert "another cluster was promoted" in old("doctor", exit_code=None).stdout
+    assert "lacks the writes of cluster" in old.refusal("promote")
+    new.archive_follow()
+    cuts = new.cut()
+    old("backup", "unarchived")
+    assert old.status()["role"] == "fenced"  # only a command gives its writes up
+    assert "in no archive" in old("standby", "demote", "arc").stderr
+    old.await_cuts(cuts)
+
+    wanted = new.contents()
+    new.demote()
+    old.promote()
+    assert old.contents() == wanted
+    follower.terminate()
+    assert follower.wait(60) == 0
+
+
+def test_a_demotion_is_undone_by_a_promotion(site):  # noqa: F811
+    one = site("a")
+    one("put", "key", "1")
+    assert "there is no archive" in one("standby", "demote", "arc", exit_code=3).stderr
+    one.cut()
+    follower = one.archive_follow()
+    with one.client(timeout=20) as kv:
+        lease = kv.grant_lease(2)
+        kv.put("leased", "1", lease=lease)
+        one.demote()
+        assert one.demote()["cuts"] == {}
+        assert "stores no cuts" in one.ctl.error("archive", "cut", "arc", exit_code=1)
+        time.sleep(3)
+        one.promote()
+        assert kv.get("leased") is not None  # the same client, and the lease has stood still
+        eventually(lambda: kv.get("leased") is None)
+    one("put", "key", "2")
+    eventually(lambda: contents()["key"] == ("2", False))  # the follower has waited, and continues
+    follower.terminate()
+    assert follower.wait(60) == 0
+
+
+def test_a_restored_cluster_is_promoted_and_a_stranger_is_not(site):  # noqa: F811
+    old, new = site("a"), site("b")
+    old("put", "key", "1")
+    old.cut()
+    new("put", "other", "1")
+    assert "not related" in new.refusal("promote", "--force")
+    assert "is not empty" in new.refusal("follow")
+    assert "not related" in new.refusal("demote")
+    new("delete", "other")
+    new("restore", "arc")
+    follower = old.archive_follow()
+    eventually(lambda: "following" in Path("a.log").read_text())
+    assert "still being archived" in new.refusal("promote")
+    new.promote("--force")
+    old.await_role("fenced")
+    new("put", "key", "2")
+    assert new.cut()
+    follower.terminate()
+    assert follower.wait(60) == 0
+
+
+def test_clients_that_list_both_sites_reach_the_active_one(site):  # noqa: F811
+    old, new = (site(name, etcd_listen=("127.0.0.1:0",)) for name in "ab")
+    old("put", "key", "1")
+    new.standby_follow()
+    new.await_role("standby")
+    both = [*new.cluster.endpoints, *old.cluster.endpoints]
+
+    def serving():
+        def etcd(one):
+            try:
+                return http(f"http://{one.etcd_address}", "/v3/kv/range", b'{"key": "YQ=="}')[0] == 200
+            except OSError:
+                return False
+
+        assert [http(one.cluster.endpoints[0], "/readyz")[0] for one in (old, new)] == [200, 200]
+        return [(http(one.cluster.endpoints[0], "/readyz?active=true")[0] == 200, etcd(one)) for one in (old, new)]
+
+    assert serving() == [(True, True), (False, False)]
+    assert "standby or was demoted" in new.ctl.error("get", "key", "--timeout", "1", exit_code=1)
+    assert "between two cuts" in new.ctl.error("backup", "copy", exit_code=1)
+    old.cut()
+    with SyncClient(both, token=ROOT, timeout=3) as running:
+        running.put("key", "2")
+        old.demote()
+        new.promote()
+        with pytest.raises(Unavailable, match="create a new client or restart the program"):
+            running.put("key", "3")
+    for _ in range(5):
+        with SyncClient(both, token=ROOT) as started:
+            assert started.get("key") == b"2"
+    assert serving() == [(False, False), (True, True)]
+
+
+@pytest.mark.parametrize("trait", ["conditional", "ignores"])
+def test_a_switch_through_an_encrypted_bucket(site, s3_url, monkeypatch, trait):  # noqa: F811
+    """Without conditional writes, a demoted cluster and a standby still give kvctl its locks."""
+    if trait != "conditional":
+        imitate(monkeypatch, trait)
+    Path("key").write_text(secrets.token_hex(32))
+    Path("wrong").write_text(secrets.token_hex(32))
+    old, new = (site(name, archive=(s3_url, "--encryption-key-file", "key")) for name in "ab")
+    old("put", "key", "1")
+    cuts = old.cut()
+    assert "WRONG_KEY" in new.refusal("follow", "--encryption-key-file", "wrong")
+    assert new.status()["role"] == "active"
+    new.standby_follow()
+    new.await_cuts(cuts)
+    old("put", "key", "2")
+    old.demote()
+    assert "WRONG_KEY" in new.refusal("promote", "--force", "--encryption-key-file", "wrong")
+    assert new.promote()["complete"]
+    assert new("get", "key").stdout.strip() == "2"
