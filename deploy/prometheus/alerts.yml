@@ -265,6 +265,26 @@ groups:
           description: "An old site may have returned after a failover, and be taking writes."
           runbook: docs/alerts.md#kvstorearchiveshared
 
+      - alert: KvstoreStandbyBehind
+        expr: >-
+          min by (job, keyspace) (kvstore_standby_lag_seconds)
+          > on (job) group_left max by (job) (kvstore_standby_lag_limit_seconds)
+        for: 2m
+        labels: {severity: warn}
+        annotations:
+          summary: "The standby is {{ $value | humanizeDuration }} behind in keyspace {{ $labels.keyspace }}"
+          description: "Its applier has stopped or is failing, or the active site stores no cuts."
+          runbook: docs/alerts.md#kvstorestandbybehind
+
+      - alert: KvstoreSiteClosed
+        expr: max by (job, role) (kvstore_site_role{role=~"fenced|promoting"}) > 0
+        for: 2m
+        labels: {severity: warn}
+        annotations:
+          summary: "The cluster is {{ $labels.role }}, and refuses clients"
+          description: "Another cluster was promoted in its place, or a demotion or promotion has not finished."
+          runbook: docs/alerts.md#kvstoresiteclosed
+
   # Every node of a host reports the same values.
   - name: kvstore-hosts
     rules:

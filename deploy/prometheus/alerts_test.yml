@@ -414,6 +414,25 @@ tests:
         exp_samples:
           - {labels: '{}', value: 1}
 
+  - name: a standby is behind only if the freshest meta replica says so, and its role alone is no alert
+    interval: 1m
+    input_series:
+      - {series: 'kvstore_standby_lag_seconds{job="kvstore",instance="n1",keyspace="default"}', values: "40x4 400x10"}
+      - {series: 'kvstore_standby_lag_seconds{job="kvstore",instance="n2",keyspace="default"}', values: "900x15"}
+      - {series: 'kvstore_standby_lag_limit_seconds{job="kvstore",instance="n1"}', values: "300x15"}
+      - {series: 'kvstore_standby_lag_limit_seconds{job="kvstore",instance="n4"}', values: "0x15"}
+      - {series: 'kvstore_site_role{job="kvstore",instance="n1",role="standby"}', values: "1x15"}
+      - {series: 'kvstore_site_role{job="old",instance="o1",role="fenced"}', values: "0x4 1x10"}
+    promql_expr_test:
+      - expr: count(ALERTS{alertname=~"KvstoreStandbyBehind|KvstoreSiteClosed",alertstate="firing"})
+        eval_time: 4m
+        exp_samples: []
+      - expr: count by (alertname, job) (ALERTS{alertname=~"KvstoreStandbyBehind|KvstoreSiteClosed",alertstate="firing"})
+        eval_time: 8m
+        exp_samples:
+          - {labels: '{alertname="KvstoreStandbyBehind",job="kvstore"}', value: 1}
+          - {labels: '{alertname="KvstoreSiteClosed",job="old"}', value: 1}
+
   - name: a replaced archive is seen although some nodes are outside the meta group
     interval: 1m
     input_series:

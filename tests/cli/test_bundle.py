@@ -131,6 +131,8 @@ def test_the_encryption_key_is_never_replaced():
         ("--processes 0", "--processes"),
         ("--remove n1 --remove n2 --remove n3", "needs 1 to"),
         ("--archive backups", "absolute path"),
+        ("--standby-of backups", "absolute path"),
+        ("--standby-of s3://b --archive s3://c", "in place of --archive"),
         ("--archive gs://backups", "absolute path"),
         ("--archive /tmp/backups", "cannot keep"),
         ("--archive /var/lib/kvstore/backups", "cannot keep"),
@@ -286,3 +288,12 @@ def test_only_neighbouring_steps_of_a_rotation_work_together(rotated):
         refusal = steps[one].refusal_of(steps[other]) or steps[other].refusal_of(steps[one])
         assert refusal == ("" if other == one + 1 else rotated)
         assert steps[other].extends(steps[one]) == (other == 1), "only the first step needs no check"
+
+
+def test_a_standby_has_its_own_monitoring_credential_and_keeps_its_service():
+    bundle(f"{THREE} --standby-of s3://b/p")
+    assert b"kvctl standby follow --and-archive s3://b/p" in files()["n3/kvstore-archive.service"]
+    assert b"prometheus-" in files()["n1/credentials.json"]
+    assert changed_by("") == set()
+    assert "it will apply no more cuts" in bundle("--archive s3://b/p").stderr
+    assert b"kvctl archive follow s3://b/p" in files()["n3/kvstore-archive.service"]

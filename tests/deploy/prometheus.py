@@ -142,7 +142,7 @@ class Prometheus:
         async def fires() -> bool:
             return (alert, instance) in await self.firing()
 
-        await until(fires, seconds=seconds, interval=0.1)
+        await until(fires, seconds=seconds, interval=0.1, what=f"{alert} fires")
 
     async def wait_quiet(self, *alerts: str, seconds: float = 30.0) -> None:
         async def quiet() -> bool:

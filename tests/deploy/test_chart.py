@@ -76,6 +76,7 @@ def test_the_schema_names_each_bad_value():
         ({"podLabels": {ZONE: "a"}}, "comes from the pod's Node"),
         ({"port": 2379}, "2379 is used twice"),
         ({"archive": {"enabled": True}}, "exactly one of volume.size"),
+        ({"archive": {"enabled": True, "standby": True, "volume": {"size": "1Gi"}}}, "the other site's s3.url"),
         (bucket(), "exactly one of credentialsSecret"),
         (bucket(credentialsSecret="aws", instanceRole=True), "exactly one of credentialsSecret"),
         (bucket(instanceRole=True, caSecret="ca", endpoint="http://s3"), "an endpoint that uses https"),
@@ -162,6 +163,13 @@ def test_the_follower_gets_the_options_that_were_set():
     objects = render({"archive": {"enabled": True, "volume": {"size": "1Gi"}, "retain": "30d", "adopt": True}})
     (container,) = pod_of(objects["Deployment/kvstore-archive"])["containers"]
     assert container["command"][5:] == ["--retain=30d", "--adopt"]
+
+
+def test_a_standby_applies_the_archive_that_it_will_write():
+    objects = render({"archive": {"enabled": True, "standby": True, "volume": {"existingClaim": "shared"}}})
+    (container,) = pod_of(objects["Deployment/kvstore-archive"])["containers"]
+    assert container["command"][:3] == ["kvctl", "standby", "follow"]
+    assert container["command"][5:] == ["--and-archive"]
 
 
 def test_the_packaged_chart_has_the_rules_and_dashboards_of_deploy(tmp_path):

@@ -26,6 +26,7 @@ from kvstore.base.clock import SystemClock
 from kvstore.base.damage import NO_SHARD, STATE_FILE, Repair
 from kvstore.base.errors import KVError
 from kvstore.base.shards import keyspace_prefix
+from kvstore.base.site import Following, SiteChange
 from kvstore.client import Client
 from kvstore.meta.archives import AGE_LIMIT_SECONDS_MIN, ArchiveReport, CutAge
 from kvstore.node.gauges import add_tls_gauge
@@ -137,7 +138,9 @@ async def test_every_query_of_the_dashboards_has_an_answer(cluster: LocalCluster
     for query in queries:
         asked = query.replace("$__rate_interval", "4s").replace("$instance", ".+")
         assert "$" not in asked
-        if re.search("kvstore_(worker|etcd|host|output)_", asked):  # none runs here; test_files.py checks these names
+        if re.search(
+            "kvstore_(worker|etcd|host|output|standby)_", asked
+        ):  # none runs here; test_files.py checks these names
             await prometheus.query(asked)
         else:
             await prometheus.wait_samples(asked.removesuffix(" > 0"))  # counts of faults are all 0 here
@@ -169,6 +172,8 @@ async def test_nothing_fires_while_all_is_well(cluster: LocalCluster, prometheus
     rules = re.findall(r"expr: (?:>-\n)?((?:.*?\n)+?) +for:", quick(ALERTS))
     assert len(rules) == len(ALERT_NAMES)
     for rule in rules:
+        if re.search("kvstore_(site|standby)_", rule):
+            continue  # an active cluster has none of their series
         compared = re.sub(r" (>|<|==) [\d.]+\s*$", "", " ".join(rule.split()))
         compared = compared.partition(" and on (job) (")[0]  # that condition holds only while work is shed
         compared = compared.replace(" < ignoring", " > ignoring")  # the free space is above its mark
@@ -224,6 +229,24 @@ async def test_an_archive_falls_behind(cluster: LocalCluster, prometheus: Promet
     await report_cut(cluster, "/stalled", 0)
     await prometheus.wait_quiet("KvstoreArchiveBehind")
     await cluster.nodes["n2"].admin.archives.forget("/stalled")
+
+
+async def test_a_site_is_fenced_and_falls_behind_as_a_standby(cluster: LocalCluster, prometheus: Prometheus) -> None:
+    """Only the records change, so the shards need no promotion afterwards."""
+    sites = cluster.nodes["n1"].admin.sites
+
+    async def change(**fields: Any) -> None:
+        await sites.change(SiteChange(turn=(await sites.describe())["turn"] + 1, id="test", **fields))
+
+    with expect("KvstoreSiteClosed", "KvstoreStandbyBehind"):
+        await change(role="fenced")
+        await prometheus.wait_firing("KvstoreSiteClosed")
+        await change(role="standby", following=Following(applier="", location="/a", current_ms={"default": 0}))
+        await prometheus.wait_firing("KvstoreStandbyBehind")
+        await change(role="promoting")
+        await change(role="active")
+    for alert in ("KvstoreSiteClosed", "KvstoreStandbyBehind"):
+        await prometheus.wait_quiet(alert)
 
 
 async def test_an_archive_is_shared(cluster: LocalCluster, prometheus: Prometheus) -> None:

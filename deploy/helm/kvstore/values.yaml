@@ -109,6 +109,7 @@ archive:
   intervalSeconds: 30
   retain: ""  # such as 30d; by default the archive keeps its retention, which is 7d at first
   adopt: false  # start a separate history if the archive is another cluster's; unset it afterwards
+  standby: false  # while the cluster is empty or demoted, keep it a standby of the archive; see docs/standby.md
   # A Secret whose key `token` has the admin role. The default is the root token.
   tokenSecret: ""
   # A Secret whose key `key` is the encryption key file. Restart the follower after changing it.

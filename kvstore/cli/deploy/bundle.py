@@ -14,6 +14,7 @@ from pathlib import Path
 from typing import Any
 
 import click
+import msgspec
 from msgspec.structs import asdict, replace
 
 from kvstore.base.text import visible
@@ -52,6 +53,7 @@ _FILE = click.Path(exists=True, dir_okay=False, path_type=Path)
 @click.option("--renew", is_flag=True, help="Issue new certificates for all hosts.")
 @click.option("--days", type=click.IntRange(1, 36_500), default=LEAF_DAYS, help="Validity of new certificates. [365]")
 @click.option("--archive", metavar="URL", help="Back up continuously to s3://BUCKET/PREFIX or a directory; or `none`.")
+@click.option("--standby-of", metavar="URL", help="Like --archive, but an empty or demoted cluster is its standby.")
 @click.option("--archive-host", metavar="NAME", help="The host that runs the archive's follower. [the last one]")
 @click.option("--s3-endpoint", metavar="URL", help="The archive's server, if it is not Amazon S3.")
 @click.option("--s3-instance-role/--no-s3-instance-role", default=None, help="Use the cloud's metadata service. [no]")
@@ -122,10 +124,17 @@ def _describe(
     fields |= {"hosts": tuple(by_name.values()), "extra_names": tuple(dict.fromkeys(names))}
     fields |= {name: value for name, value in (("processes", processes), ("etcd", etcd)) if value is not None}
     fields["archive"] = _archive(fields.get("archive"), list(by_name), **archive_options)
+    if current is None and archive_options["standby_of"]:  # the active site's credential would replace it
+        fields["monitor"] = f"prometheus-{fields['id']}"
     return Bundle(**fields)
 
 
-def _archive(current: Archive | None, hosts: list[str], *, archive: str | None, **options: Any) -> Archive | None:
+def _archive(
+    current: Archive | None, hosts: list[str], *, archive: str | None, standby_of: str | None, **options: Any
+) -> Archive | None:
+    if standby_of is not None and (archive not in (None, standby_of) or standby_of == "none"):
+        raise ValueError("--standby-of takes the archive's URL, in place of --archive")
+    archive = standby_of or archive
     given = {name: value for name, value in options.items() if value is not None}
     if archive == "none" or (archive is None and current is None):
         if given:
@@ -134,7 +143,7 @@ def _archive(current: Archive | None, hosts: list[str], *, archive: str | None, 
     # The last host is installed last, when there is a cluster to check its follower against.
     fields: dict[str, Any] = asdict(current) if current else {"host": hosts[-1] if hosts else ""}
     if archive is not None:
-        fields["url"] = archive.rstrip("/")
+        fields |= {"url": archive.rstrip("/"), "standby": bool(standby_of) or msgspec.UNSET}
         if archive.startswith("/"):
             fields |= {"s3_endpoint": "", "s3_instance_role": False}
     if "archive_host" in given:
@@ -172,6 +181,8 @@ def _losses(old: Bundle | None, new: Bundle) -> Iterator[str]:
         yield "etcd clients will no longer be served"
     if new.processes < old.processes:
         yield f"hosts will refuse to start until you drain and remove their nodes beyond the first {new.processes}"
+    if old.archive and old.archive.standby and not (new.archive and new.archive.standby):
+        yield "if the cluster is a standby, it will apply no more cuts; --standby-of keeps that"
     if old.archive and new.archive and old.archive.url != new.archive.url:
         yield f"the archive at {old.archive.url} will get no more cuts, and the new one cannot restore earlier times"
 

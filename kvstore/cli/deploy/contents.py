@@ -108,7 +108,9 @@ def host_files(
     Invariant: no host gets the CA's key, or another host's.
     """
     archive = bundle.archive if bundle.archive and bundle.archive.host == host.name else None
-    monitor = CredentialEntry(name="prometheus", role="monitor", token_hash=hash_token(secrets.monitor_token).hex())
+    monitor = CredentialEntry(
+        name=bundle.monitor or "prometheus", role="monitor", token_hash=hash_token(secrets.monitor_token).hex()
+    )
     files = {
         HOST_FILE: pretty(HostRecord(bundle=bundle.id, host=host, processes=bundle.processes, archive=archive)),
         "node.toml": node_toml(bundle, host, settings).encode(),
@@ -152,6 +154,8 @@ def _follower_unit(archive: Archive, *, encrypted: bool) -> str:
     options += ["--s3-instance-role"] if archive.s3_instance_role else []
     options += ["--encryption-key-file", str(ETC / ARCHIVE / ENCRYPTION_KEY)] if encrypted else []
     text = _unit(FOLLOWER_UNIT).replace("${ARCHIVE_URL}", " ".join([archive.url, *options]))
+    if archive.standby:
+        text = text.replace("kvctl archive follow", "kvctl standby follow --and-archive")
     if archive.is_directory:
         text = text.replace("[Unit]\n", f"[Unit]\nRequiresMountsFor={archive.url}\n")
         text = text.replace("[Service]\n", f"[Service]\nReadWritePaths={archive.url}\n")

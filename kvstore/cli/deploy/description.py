@@ -13,6 +13,7 @@ from typing import Literal
 
 import msgspec
 
+from kvstore.base.policy_document import Name
 from kvstore.cli.server.settings import PROCESSES_MAX
 
 PORT = 7001
@@ -114,6 +115,7 @@ class Archive(_Record, frozen=True, kw_only=True):
     host: str  # runs the follower
     s3_endpoint: str = ""
     s3_instance_role: bool = False
+    standby: bool | msgspec.UnsetType = msgspec.UNSET  # left out unless it is set, because 0.5 would refuse the file
 
     def __post_init__(self) -> None:
         if self.s3_endpoint and not _ENDPOINT.fullmatch(self.s3_endpoint):
@@ -145,6 +147,7 @@ class Bundle(_Record, frozen=True, kw_only=True):
     etcd: bool = False
     extra_names: tuple[str, ...] = ()  # in every certificate
     archive: Archive | None = None
+    monitor: Name | msgspec.UnsetType = msgspec.UNSET  # Prometheus' credential, if it has another name than that
 
     def __post_init__(self) -> None:
         if not 1 <= len(self.hosts) <= HOSTS_MAX:

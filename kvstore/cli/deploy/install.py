@@ -306,19 +306,18 @@ class Installation:
         state = FOLLOWER.state()
         began = state.started if is_restarted else time.time()
 
-        async def check() -> None:
+        async def check() -> str:
             if FOLLOWER.state().pid != state.pid or not state.pid:
                 raise Exited("the archive's follower exited, so nothing is backed up:", *FOLLOWER.log(began))
             # A younger cut can only be this follower's.
             age_max = time.time() - state.started if is_restarted else math.inf
-            await self._local.check_archive(archive.url, age_max=age_max)
+            return await self._local.check_archive(archive.url, age_max=age_max)
 
         try:
-            await wait_for(check, self._seconds)
+            _say(await wait_for(check, self._seconds))
         except NotYet as error:
             message = f"the archive's follower runs, but after {self._seconds:g} s {error}; kvctl doctor follows it"
             raise InstallFailed(message, *FOLLOWER.log(began)) from None
-        _say(f"every keyspace has a cut in {archive.url}")
 
 
 async def _reserve_stop(running: LocalHost, refusal: str, seconds: float) -> None:

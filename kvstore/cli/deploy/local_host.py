@@ -19,6 +19,7 @@ from cryptography.hazmat.primitives.serialization import Encoding
 
 from kvstore.base import documents
 from kvstore.base.ids import LOCK_KEYSPACE
+from kvstore.base.site import CONDITIONS
 from kvstore.base.trust import Trust
 from kvstore.cli.backups.write_lock import create_lock_keyspace
 from kvstore.cli.deploy.description import HostRecord
@@ -40,7 +41,7 @@ class NotYet(Exception):
     """What is being waited for has not happened. The message says why."""
 
 
-async def wait_for(check: Callable[[], Awaitable[None]], seconds: float) -> None:
+async def wait_for(check: Callable[[], Awaitable[T]], seconds: float) -> T:
     """Repeat `check` until it raises no NotYet. After `seconds`, raises the last one."""
     now = asyncio.get_running_loop().time
     deadline = now() + seconds
@@ -165,8 +166,13 @@ class LocalHost:
             shards = ", ".join(map(str, progress["needed_by"]))
             raise NotYet(f"shard {shards} would have no majority" if shards else "not every node has reported")
 
-    async def check_archive(self, url: str, *, age_max: float) -> None:
-        """That every keyspace has a cut in the archive which is at most `age_max` seconds old."""
+    async def check_archive(self, url: str, *, age_max: float) -> str:
+        """That every keyspace has a cut in it of at most `age_max` seconds, or that a standby reads it. Says which."""
+        role = (await self._ask("/v1/routes", documents.Routes)).get("role", "active")
+        if role == "standby":
+            return self._check_applier(await self._ask("/v1/standby", documents.Standby), url)
+        if role != "active":
+            return f"the cluster {CONDITIONS.get(role, role)}, so the follower of {url} waits"
         archives = await self._ask("/v1/archives", list[documents.Archive])
         row = next((one for one in archives if one["location"] == location_of(url)), None)
         if row is None or not row["keyspaces"]:
@@ -174,3 +180,13 @@ class LocalHost:
         for one in row["keyspaces"]:
             if not one["has_cut"] or one["age_seconds"] > min(age_max, row["age_limit_seconds"]):
                 raise NotYet(f"keyspace {one['name']} has no recent cut")
+        return f"every keyspace has a cut in {url}"
+
+    def _check_applier(self, standby: documents.Standby, url: str) -> str:
+        if (
+            standby["problem"]
+            or standby["location"] != location_of(url)
+            or "archive" not in (standby["following"] or {})
+        ):
+            raise NotYet(standby["problem"] or "it has not read the archive")
+        return f"the cluster is a standby of {url}" + ("" if standby["promotable"] else ", and is loading it")

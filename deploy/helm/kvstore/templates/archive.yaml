@@ -43,12 +43,15 @@ spec:
           {{- include "kvstore.container" . | nindent 10 }}
           command:
             - kvctl
-            - archive
+            - {{ if $archive.standby }}standby{{ else }}archive{{ end }}
             - follow
             - {{ $s3.url | default "/var/lib/kvstore/archive" | quote }}
             - --interval={{ $archive.intervalSeconds }}
             {{- with $archive.retain }}
             - --retain={{ . }}
+            {{- end }}
+            {{- if $archive.standby }}
+            - --and-archive
             {{- end }}
             {{- if $archive.adopt }}
             - --adopt

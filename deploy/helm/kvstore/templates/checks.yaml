@@ -47,6 +47,9 @@
   {{- if and .enabled .s3.url (ne 1 (len (compact (list .s3.credentialsSecret (or .s3.serviceAccountName .s3.instanceRole))))) }}
     {{- fail "archive.s3: set exactly one of credentialsSecret, serviceAccountName and instanceRole, or the last two for EKS Pod Identity" }}
   {{- end }}
+  {{- if and .standby (or (not .enabled) .adopt .volume.size) }}
+    {{- fail "archive.standby needs archive.enabled and the other site's s3.url or volume.existingClaim, and excludes archive.adopt" }}
+  {{- end }}
   {{- if and .enabled .s3.caSecret (or (not .s3.url) (hasPrefix "http://" .s3.endpoint)) }}
     {{- fail "archive.s3.caSecret needs s3.url, and an endpoint that uses https" }}
   {{- end }}
