@@ -11,6 +11,7 @@
 ## make jepsen-long   an hour of fault injection on real processes
 ## make damage        damage the files of real clusters 1,000 times; DAMAGE_ARGS='--count 50' is shorter
 ## make copies        roll back, copy and empty directories: 500 simulated seeds (SEEDS=A..B), 200 real rounds
+## make sites         switch and fail over between two real clusters 40 times, under faults
 ## make calm          an hour without faults, in which the verdict must raise no alarm
 ## make saga          10,000 order sagas while workers and nodes fail; SAGA_ARGS='--runs 1000' is shorter
 ## make bugs          plant known bugs one at a time, and find a seed that exposes each
@@ -45,7 +46,7 @@ export PIP_DISABLE_PIP_VERSION_CHECK := 1
 # The tests start hundreds of processes. Without cached bytecode, each would recompile every module.
 unexport PYTHONDONTWRITEBYTECODE
 
-.PHONY: bytecode run test test-medium test-slow test-all test-libraries test-clusters lint sim bench cost scale load docs manifest secret credentials compose-test jepsen jepsen-long damage copies calm saga bugs lock clean
+.PHONY: bytecode run test test-medium test-slow test-all test-libraries test-clusters lint sim bench cost scale load docs manifest secret credentials compose-test jepsen jepsen-long damage copies sites calm saga bugs lock clean
 .DEFAULT_GOAL := help
 .PHONY: help
 help:
@@ -191,6 +192,9 @@ copies: $(VENV)/installed
 
 calm: $(VENV)/installed
 	$(BIN)/python -m jepsen run --nemesis none --time 3600 --workload register,txn-bank,watch,lease --rate 10 $(JEPSEN_ARGS)
+
+sites: $(VENV)/installed
+	$(BIN)/python -m jepsen sites --rounds 40
 
 saga: $(VENV)/installed
 	$(BIN)/python -m jepsen.saga examples/saga.py $(SAGA_ARGS)

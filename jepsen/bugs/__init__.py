@@ -21,6 +21,7 @@ from jepsen.bugs import (
     reads,
     routes,
     sessions,
+    sites,
     splits,
     storage,
     transactions,
@@ -45,5 +46,6 @@ FAMILIES = (
     disks,
     health,
     copies,
+    sites,
 )
 BUGS: dict[str, Bug] = {bug.name: bug for family in FAMILIES for bug in family.BUGS}

@@ -11,8 +11,9 @@ import asyncio
 import dataclasses
 import shutil
 import tempfile
-from collections.abc import Mapping
-from contextlib import AbstractContextManager
+import time
+from collections.abc import Iterator, Mapping
+from contextlib import AbstractContextManager, contextmanager
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any, Protocol
@@ -32,6 +33,7 @@ from jepsen.sim.plan import Excerpt, Plan
 from jepsen.sim.shrink import Shrinker
 from jepsen.sim.simulation import Result, run_plan
 from jepsen.sim.workloads import SIMULATED
+from jepsen.sites import campaign as sites
 
 SEEDS_MAX = 400
 PATIENCE_SECONDS = 60.0
@@ -143,6 +145,19 @@ class RaftAlone:
         return None
 
 
+@contextmanager
+def _patched_copy(patches: tuple[Patch, ...]) -> Iterator[Path]:
+    """A temporary folder with the source, for other processes."""
+    with tempfile.TemporaryDirectory(prefix="kvstore-bug-") as folder:
+        root = Path(folder)
+        for package in ("kvstore", "raft"):
+            shutil.copytree(Path(kvstore.__file__).parent.with_name(package), root / package)
+        for patch in patches:
+            assert isinstance(patch, Edit)
+            patch.write_to(root)
+        yield root
+
+
 @dataclass(frozen=True, slots=True)
 class Rounds:
     """One round on real processes (jepsen/damage), for bugs that need real files. Its timing does not replay."""
@@ -156,13 +171,7 @@ class Rounds:
         return f"puts and gets | {self.fault}"
 
     def run_with(self, seed: int, patches: tuple[Patch, ...]) -> Run:
-        with tempfile.TemporaryDirectory(prefix="kvstore-bug-") as folder, all_applied(self.ground):
-            root = Path(folder)
-            for package in ("kvstore", "raft"):
-                shutil.copytree(Path(kvstore.__file__).parent.with_name(package), root / package)
-            for patch in patches:
-                assert isinstance(patch, Edit)
-                patch.write_to(root)
+        with _patched_copy(patches) as root, all_applied(self.ground):
             program = Program(root, scrub_seconds=0.5, remembers_first_start=self.fault is Fault.EMPTY_ALL)
             options = Options(program, seed, range(1, 2), (), None, 1, PATIENCE_SECONDS, root, (self.fault,))
             campaign = Campaign(options, lambda _: None)
@@ -176,13 +185,39 @@ class Rounds:
         return None
 
 
+@dataclass(frozen=True, slots=True)
+class TwoSites:
+    """One switch or failover between real clusters (jepsen/sites), without further faults."""
+
+    kind: sites.Kind
+    layer = "real"
+
+    @property
+    def shown(self) -> str:
+        return f"transactions | {self.kind}"
+
+    def run_with(self, seed: int, patches: tuple[Patch, ...]) -> Run:
+        began = time.monotonic()
+        with _patched_copy(patches) as root:
+            report = asyncio.run(
+                sites.Campaign(root, seed, lambda _: None, faults=False, program=root).run([self.kind])
+            )
+        kind, why = report.violations[0] if report.violations else ("", "")
+        if patches and kind == "stuck":
+            raise StalePatch(why)
+        return Run(seed, kind, why, report.transactions, time.monotonic() - began)
+
+    def smallest(self, seed: int, *, runs_max: int) -> None:
+        return None
+
+
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Bug:
     name: str
     says: str  # one sentence: what is broken
     seen: str  # where: the system, and who reported it; "classic" for a textbook bug
     patches: tuple[Patch, ...]
-    world: World | Rounds
+    world: World | Rounds | TwoSites
     seeds_max: int = SEEDS_MAX
 
     def lacking(self) -> str | None:
@@ -195,7 +230,7 @@ class Bug:
     def attempt(self, seed: int, *, broken: bool = True, excerpt: Excerpt | None = None) -> Run:
         """Run a seed or an excerpt, with the bug unless `broken` is false."""
         patches = self.patches if broken else ()
-        if isinstance(self.world, Rounds):
+        if isinstance(self.world, Rounds | TwoSites):
             return self.world.run_with(seed, patches)
         with all_applied(patches):
             return self.world.run(seed, excerpt)

@@ -44,12 +44,19 @@ def _damage() -> click.Command:
     return damage
 
 
+def _sites() -> click.Command:
+    from jepsen.commands.sites import sites
+
+    return sites
+
+
 COMMANDS: dict[str, Callable[[], click.Command]] = {
     "check": _check,
     "run": _run,
     "simulate": _simulate,
     "bugs": _bugs,
     "damage": _damage,
+    "sites": _sites,
 }
 
 
