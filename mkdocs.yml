@@ -82,6 +82,7 @@ nav:
       - consistency-check.md
       - disk-snapshots.md
       - recovery.md
+      - standby.md
   - Reference:
       - limits.md
       - configuration.md

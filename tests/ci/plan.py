@@ -21,7 +21,7 @@ SHARES = 16
 """The slow tier is divided into this many shares. Raise it when a landing takes more than 20 minutes."""
 WORKERS = 3  # for slow tests
 
-BUILDS = ("tests/compose/", "tests/deploy/test_production.py", "tests/package/")
+BUILDS = ("tests/compose/", "tests/deploy/test_production.py", "tests/deploy/test_standby.py", "tests/package/")
 SIMULATIONS = ("tests/raft/", "tests/jepsen/test_bugs.py")
 """Building images and virtual environments stalls fsync for seconds, so those tests run beside simulations only."""
 
@@ -42,7 +42,7 @@ TOOLS = {
     "kubernetes": r'"kube-apiserver"|from tests\.deploy\.control_plane\b',
     "node": r'"npm"',
     "patroni": r'"patroni"',
-    "seaweedfs": r"from tests\.archive\.s3_server\b",
+    "seaweedfs": r"from tests\.(archive\.s3_server|deploy\.bucket)\b",
 }
 """What `.ci/install` adds for the slow tests of a file that matches the pattern."""
 

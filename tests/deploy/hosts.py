@@ -1,6 +1,6 @@
 """Machines with a real systemd, from the script `systemd-hosts`, and a reader that runs the manual's commands on them.
 
-The machines h1 to h5 are at 10.77.0.1 to 10.77.0.5, on a network without a route outside. h5 is the workstation.
+The machine hN is at 10.77.0.N, on a network without a route outside. h5 is the workstation.
 """
 
 import os
@@ -13,7 +13,14 @@ from pathlib import Path
 from kvstore.testing.polling import eventually
 from tests.package.sources import ROOT, copy_sources
 
-WORKSTATION, MACHINES = 5, (1, 2, 3, 4, 5)
+WORKSTATION = 5
+ADDRESSES = {
+    "10.0.0.": "10.77.0.",
+    "10.0.2.1": "10.77.0.4",
+    "10.0.1.1": "10.77.0.6",
+    "10.0.1.2": "10.77.0.7",
+    "10.0.1.3": "10.77.0.8",
+}
 COMMAND_SECONDS = 240
 SCRIPT = Path(__file__).with_name("systemd-hosts")
 
@@ -29,19 +36,21 @@ def blocks(page, heading):
     text = (ROOT / "docs" / page).read_text().partition(f"\n## {heading}\n")[2].partition("\n## ")[0]
     found = re.findall(r"^```sh\n(.*?)^```$", text, re.MULTILINE | re.DOTALL)
     assert found, heading
-    return [block.replace("10.0.0.", "10.77.0.").replace("\\\n", "") for block in found]
+    for printed, real in ADDRESSES.items():
+        found = [block.replace(printed, real) for block in found]
+    return [block.replace("\\\n", "") for block in found]
 
 
 class Hosts:
-    def __init__(self, folder):
-        self._folder = folder
-        # Five machines write gigabytes, which would stall the fsyncs of other tests.
+    def __init__(self, folder, count=WORKSTATION):
+        self._folder, self._count = folder, count
+        # The machines write gigabytes, which would stall the fsyncs of other tests.
         in_memory = shutil.disk_usage("/dev/shm").free > 8 << 30
         self._disks = Path(f"/dev/shm/kvstore-hosts-{os.getpid()}") if in_memory else folder / "hosts"
         self._environment = os.environ | {"TEST_HOSTS_DIR": str(self._disks)}
 
     def __enter__(self):
-        self._control("up", str(len(MACHINES)))
+        self._control("up", str(self._count))
         return self
 
     def __exit__(self, *_):
@@ -117,7 +126,7 @@ class Hosts:
             self.put(WORKSTATION, folder, "/root")
         (block,) = blocks("installing.md", "The package")
         self.run(WORKSTATION, f"export PIP_NO_INDEX=1 PIP_FIND_LINKS=/root/wheels; cd source\n{block}")
-        for machine in MACHINES[:-1]:
+        for machine in {*range(1, self._count + 1)} - {WORKSTATION}:
             self.copy("/opt/kvstore", machine, "/opt")
             self.run(machine, block[block.index("ln -sf") :])
 

@@ -9,7 +9,7 @@ import shutil
 import pytest
 
 from kvstore.testing.polling import eventually
-from tests.archive.s3_server import ACCESS_KEY, SECRET_KEY, weed_command
+from tests.deploy.bucket import start_bucket
 from tests.deploy.hosts import WORKSTATION, Hosts, blocks, hosts_missing
 from tests.package.sources import ROOT
 
@@ -19,12 +19,6 @@ if missing := hosts_missing():
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(900)]
 
 PAGE = "production.md"
-BUCKET_URL = "http://10.77.0.5:8333"
-CREATE_BUCKET = """
-import boto3
-boto3.client('s3').create_bucket(Bucket='backups')
-boto3.client('s3').put_object(Bucket='backups', Key='ready')
-"""
 ETCDCTL = (
     "etcdctl --endpoints https://10.77.0.1:2379 --cacert cluster/secrets/ca.crt --command-timeout 60s "
     '--dial-timeout 30s --user "root:$(head -n 1 cluster/secrets/root-token)"'
@@ -37,22 +31,10 @@ def hosts(tmp_path_factory):
     folder = tmp_path_factory.mktemp("production")
     with Hosts(folder) as hosts:
         hosts.install_package()
-        for program in ("etcdctl", "etcdutl", "prometheus", "weed"):
+        for program in ("etcdctl", "etcdutl", "prometheus"):
             hosts.put(WORKSTATION, shutil.which(program) or pytest.skip(f"needs {program}"), "/usr/local/bin")
         start_bucket(hosts, folder / "bucket")
         yield hosts
-
-
-def start_bucket(hosts, folder):
-    folder.mkdir()
-    command = " ".join(weed_command("weed", folder, 8333)).replace(str(folder), "/root/bucket")
-    hosts.put(WORKSTATION, folder, "/root")
-    hosts.run(WORKSTATION, f"systemd-run --working-directory /root/bucket {command.replace('127.0.0.1', '10.77.0.5')}")
-    keys = f"aws_access_key_id = {ACCESS_KEY}\naws_secret_access_key = {SECRET_KEY}"
-    credentials = f"[default]\n{keys}\nregion = us-east-1\nendpoint_url = {BUCKET_URL}"
-    hosts.run(WORKSTATION, f"echo '{credentials}' > aws-credentials")
-    hosts.wait(WORKSTATION, f"curl -so /dev/null {BUCKET_URL}")
-    hosts.wait(WORKSTATION, f'AWS_SHARED_CREDENTIALS_FILE=aws-credentials /opt/kvstore/bin/python -c "{CREATE_BUCKET}"')
 
 
 def pids(hosts, *machines):
