@@ -25,7 +25,8 @@ ON_THREE_NODES = {f"{name}.md" for name in ["README", "tutorial", "client", "wat
 OWN_CLUSTER = {
     f"{name}.md" for name in ["etcd", "etcd-migration", "installing", "keyspaces", "other-languages", "security"]
 }
-OWN_CLUSTER.add("production.md")  # its commands reach other machines: only tests/deploy/test_production.py may run them
+# Commands that reach other machines may run only on those of tests/deploy/hosts.py.
+OWN_CLUSTER |= {page for page, text in PAGES.items() if re.search(r"^(scp|ssh) ", text, re.MULTILINE)}
 GUIDES = (
     "index.md",
     "workflows.md",
