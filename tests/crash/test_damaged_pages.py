@@ -75,7 +75,8 @@ async def test_after_a_crash_the_files_are_checked_and_a_last_copy_is_kept(tmp_p
         await fill(cluster)
         node = cluster["n1"]
         node.send(signal.SIGABRT)
-        assert await node.ended() == -signal.SIGABRT
+        # faulthandler can itself crash, because it reads the stacks of running threads.
+        assert await node.ended() in (-signal.SIGABRT, -signal.SIGSEGV)
         zero_pages(node, b"key-0500")
         before = (node.data / "state" / "data.mdb").read_bytes()
         await node.start()
