@@ -55,13 +55,12 @@ async def prepare_keyspaces(rest: Rest, manifest: Manifest, existing: Rows) -> N
                     note(f"keyspace {keyspace.name} keeps {name} = {current}; the backup has {value}")
 
 
-async def create_keyspace(rest: Rest, name: str, settings: KeyspaceSettings, factor: int | None) -> int:
-    """Returns its number."""
+async def create_keyspace(rest: Rest, name: str, settings: KeyspaceSettings, factor: int | None) -> None:
     body = msgspec.to_builtins(settings)
     if factor is not None:
         body["replication_factor"] = factor
     try:
-        return int((await rest.change("PUT", f"/v1/keyspaces/{quote(name, safe='')}", body))["number"])
+        await rest.change("PUT", f"/v1/keyspaces/{quote(name, safe='')}", body)
     except CommandFailed as failed:
         if failed.code == "FORBIDDEN":
             failed.hint = f"ask an administrator to create keyspace {name} and give you an admin grant on it"
