@@ -43,7 +43,7 @@ CONDITIONS: dict[str, str] = {
 
 _Id = Annotated[str, Meta(max_length=64)]
 _Number = Annotated[int, Meta(ge=0, le=REVISION_RESTORED_MAX)]
-_Text = Annotated[str, Meta(pattern=r"^[ -~]*$(?!\n)", max_length=PROBLEM_CHARS_MAX)]
+Printable = Annotated[str, Meta(pattern=r"^[ -~]*$(?!\n)", max_length=PROBLEM_CHARS_MAX)]
 _Few = Meta(max_length=ENTRIES_MAX)
 
 
@@ -89,13 +89,13 @@ class Following(_Document, frozen=True, kw_only=True):
     """
 
     applier: _Id
-    location: _Text
+    location: Printable
     archive: _Id = ""
     manifest: _Number = 0
     source: _Id = ""
     interval_seconds: Annotated[float, Meta(ge=0, le=10**9)] = 0.0
     applying: _Number = 0
-    problem: _Text = ""
+    problem: Printable = ""
     kept: Annotated[tuple[Name, ...], Meta(max_length=20_000)] = ()
     current_ms: Annotated[dict[str, UnixMs], Meta(max_length=2_000)] = {}
 

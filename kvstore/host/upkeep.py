@@ -311,7 +311,8 @@ class Upkeep:
             return
         if maintainer.pending(ExpireLeases) < EXPIRES_PENDING_MAX and self._is_due(replica, leases.due_at(), now_ms):
             taken, by_grace = leases.take_due(now_ms, EXPIRE_KEYS_MAX)
-            for grace_ms, timers in () if state.is_passive else by_grace.items():  # it counts anew once it is active
+            # A passive shard expires no lease. Its countdowns start again when it becomes active.
+            for grace_ms, timers in () if state.is_passive else by_grace.items():
                 step = ExpireLeases([(key, serial) for _, key, serial in timers], grace_ms)
                 maintainer.stage(state, step, partial(leases.countdown.queue.put_back, timers))
             self._work_left -= LEASE_COST * taken

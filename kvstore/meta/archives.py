@@ -20,7 +20,7 @@ from msgspec import Meta
 
 from kvstore.base import documents
 from kvstore.base.policy_document import UnixMs
-from kvstore.base.site import PROBLEM_CHARS_MAX
+from kvstore.base.site import Printable
 from kvstore.meta.keyspaces import KEYSPACES_MAX
 from kvstore.meta.members import all_items
 from kvstore.state.shard import ShardState
@@ -40,7 +40,6 @@ RESOLUTION_MS = 1_000  # less progress than this is not worth a log entry
 T = TypeVar("T")
 Location = Annotated[str, Meta(pattern=r"^[ -~]+$(?!\n)", max_length=LOCATION_CHARS_MAX)]
 ClusterId = Annotated[str, Meta(min_length=1, max_length=64)]
-Printable = Annotated[str, Meta(pattern=r"^[ -~]*$(?!\n)", max_length=PROBLEM_CHARS_MAX)]
 
 
 class CutAge(msgspec.Struct, frozen=True, forbid_unknown_fields=True):

@@ -80,7 +80,7 @@ class Applier:
         self._ledger = link.ledger
         self._id = secrets.token_hex(8)
         self._now = asyncio.get_running_loop().time
-        self._report = Following(applier=self._id, location="")  # what the cluster is told next
+        self._report = Following(applier=self._id, location="")  # the next report to the cluster
         self._reported_at = 0.0
         self._configured: object = None  # the manifest and keyspaces of the last `_configure`
         self._keyspaces: dict[str, documents.Keyspace] = {}
