@@ -11,7 +11,7 @@ Invariant: a token is stored only as its SHA-256 hash.
 from __future__ import annotations
 
 import hashlib
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from typing import Literal, NamedTuple
 
 import msgspec
@@ -109,6 +109,11 @@ class Policy(msgspec.Struct, frozen=True):
 def hash_token(token: str) -> bytes:
     """Tokens are long and random, so a fast hash is enough."""
     return hashlib.sha256(token.encode("utf-8", "surrogatepass")).digest()
+
+
+def derive_secrets(root_tokens: Sequence[str]) -> tuple[bytes, ...]:
+    """The cluster secrets of a node that has none configured. The formula is documented and must not change."""
+    return tuple(hash_token(f"kvstore cluster secret:{token}").hex().encode() for token in root_tokens)
 
 
 def policy_version(meta: ShardState) -> int:

@@ -8,7 +8,8 @@ from dataclasses import replace
 from kvstore.base.cluster_secrets import effective_secrets
 from kvstore.base.config import NodeConfig
 from kvstore.base.versions import ClusterVersion
-from kvstore.service.authenticator import Authenticator, derive_secrets
+from kvstore.meta.policy import derive_secrets
+from kvstore.service.authenticator import Authenticator
 
 
 class Credentials:

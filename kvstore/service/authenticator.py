@@ -46,11 +46,6 @@ class _Unconfirmed(Unavailable):
     """A failed authentication that a newer policy could reverse. It is audited and throttled like any other."""
 
 
-def derive_secrets(root_tokens: Sequence[str]) -> tuple[bytes, ...]:
-    """The cluster secrets of a node that has none configured. The formula is documented and must not change."""
-    return tuple(hash_token(f"kvstore cluster secret:{token}").hex().encode() for token in root_tokens)
-
-
 class Authenticator:
     def __init__(self, config: NodeConfig, policy: PolicyCache, clock: Clock, metrics: Metrics) -> None:
         """Raises StartRefused."""

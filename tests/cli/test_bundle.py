@@ -3,57 +3,21 @@
 import itertools
 import json
 import random
-import socket
 import subprocess
 import tomllib
 from pathlib import Path
 
 import pytest
-from click.testing import CliRunner
 from cryptography import x509
 
 from kvstore.cli.deploy.description import Bundle, Host
 from kvstore.cli.deploy.host_folder import HostFolder, trust_in
 from kvstore.cli.deploy.node_settings import node_toml, parse_settings
 from kvstore.cli.deploy.systemd import InstallFailed
-from kvstore.cli.main import kvctl
 from kvstore.transport.certificates import hosts_of, make_ca
+from tests.cli.bundles import bundle, changed_by, files, offline, settings_of  # noqa: F401 - a fixture
 
 THREE = "--host n1=10.0.0.1,zone=a --host n2=10.0.0.2,zone=b --host n3=db3.example.com:7101,zone=c"
-
-
-@pytest.fixture(autouse=True)
-def offline(tmp_path, monkeypatch):
-    def refuse(*arguments, **_):
-        raise AssertionError(f"used the network: {arguments}")
-
-    monkeypatch.chdir(tmp_path)
-    monkeypatch.setattr(socket.socket, "connect", refuse)
-    monkeypatch.setattr(socket, "getaddrinfo", refuse)
-
-
-def bundle(options="", exit_code=0):
-    arguments = options.split() if isinstance(options, str) else options
-    result = CliRunner(env={"KVCTL_TRACEBACK": "1"}).invoke(kvctl, ["bundle", "c", *arguments], catch_exceptions=False)
-    assert result.exit_code == exit_code, result.output
-    return result
-
-
-def files(folder="c"):
-    return {
-        path.relative_to(folder).as_posix(): path.read_bytes() for path in Path(folder).rglob("*") if path.is_file()
-    }
-
-
-def changed_by(options):
-    before = files()
-    bundle(options)
-    after = files()
-    return {name for name in before | after if before.get(name) != after.get(name)}
-
-
-def settings_of(host):
-    return tomllib.loads(Path(f"c/{host}/node.toml").read_text())
 
 
 def test_every_folder_is_accepted_and_private():
@@ -175,7 +139,7 @@ def test_the_operators_settings_reach_the_hosts():
     [
         ('memroy = "1GiB"', "did you mean 'memory'"),
         ('memory = "lots"', "memory:"),
-        ('tls_mode = "accept"', "set by kvctl bundle"),
+        ('tls_cert = "other.crt"', "set by kvctl bundle"),
         ('[host.n9]\nmemory = "1GiB"', "no host 'n9'"),
         ("host = 1", "[host.NAME]"),
         ("memory =", "settings.toml"),

@@ -22,6 +22,7 @@ ADDRESSES = {
     "10.0.1.3": "10.77.0.8",
 }
 COMMAND_SECONDS = 240
+PLATFORM = ("--python-version", "3.11", "--only-binary", ":all:")  # pip's options for the machines' wheels
 SCRIPT = Path(__file__).with_name("systemd-hosts")
 
 
@@ -88,10 +89,10 @@ class Hosts:
     def put(self, machine, path, folder):
         self._control("copy", f"h{machine}", str(Path(path).resolve()), folder)
 
-    def copy(self, path, machine, folder="."):
-        """From the workstation, as `scp -r` does."""
+    def copy(self, path, machine, folder=".", origin=WORKSTATION):
+        """As `scp -r` does."""
         parent, name = os.path.split(path)
-        with self.start(WORKSTATION, f"tar -cC {parent or '.'} {name}", text=False, stderr=None) as sender:
+        with self.start(origin, f"tar -cC {parent or '.'} {name}", text=False, stderr=None) as sender:
             self.finish(self.start(machine, f"tar -xC {folder}", stdin=sender.stdout))
         assert sender.returncode == 0
 
@@ -101,6 +102,9 @@ class Hosts:
         for command in re.split(r"\n| && ", block.strip()):
             if found := re.fullmatch(r"scp -r (\S+) root@10\.77\.0\.(\d):", command):
                 self.copy(*found.groups())
+            elif found := re.fullmatch(r"scp -r root@10\.77\.0\.(\d):(\S+) (\S+)", command):
+                self.run(WORKSTATION, f"mkdir {found[3]}")
+                self.copy(f"{found[2]}/.", WORKSTATION, found[3], origin=found[1])
             elif found := re.fullmatch(r"ssh root@10\.77\.0\.(\d) (.*)", command):
                 outputs.append(self.run(*found.groups()))
             else:
@@ -111,7 +115,6 @@ class Hosts:
         """Run the documented workstation commands, with downloaded wheels in place of PyPI. The hosts get copies."""
         source, wheels = self._folder / "source", self._folder / "wheels"
         copy_sources(source)
-        platform = ["--python-version", "3.11", "--only-binary", ":all:"]
         download = [
             "download",
             "--quiet",
@@ -121,7 +124,7 @@ class Hosts:
             "-r",
             ROOT / "deploy/docker/requirements.lock",
         ]
-        subprocess.run([sys.executable, "-m", "pip", *download, *platform], check=True, timeout=COMMAND_SECONDS)
+        subprocess.run([sys.executable, "-m", "pip", *download, *PLATFORM], check=True, timeout=COMMAND_SECONDS)
         for folder in (source, wheels):
             self.put(WORKSTATION, folder, "/root")
         (block,) = blocks("installing.md", "The package")

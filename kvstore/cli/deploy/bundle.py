@@ -1,4 +1,4 @@
-"""kvctl bundle: write or update the files of a secure cluster. Works offline.
+"""kvctl bundle: write or update the files of a secure cluster. Only --adopt connects to it.
 
 Invariant: an option that is left out keeps the bundle's value, so any run can be repeated.
 """
@@ -18,11 +18,13 @@ import msgspec
 from msgspec.structs import asdict, replace
 
 from kvstore.base.text import visible
+from kvstore.cli.deploy.adoption import adopt
 from kvstore.cli.deploy.contents import AWS_CREDENTIALS, ENCRYPTION_KEY
-from kvstore.cli.deploy.description import ARCHIVE, CLIENT_FILE, PROMETHEUS, Archive, Bundle, Host, ip_of
-from kvstore.cli.deploy.directory import BundleDirectory, Update
+from kvstore.cli.deploy.description import ARCHIVE, CLIENT_FILE, ETC, PROMETHEUS, Archive, Bundle, Host, ip_of
+from kvstore.cli.deploy.directory import CA_KEY_HINT, BundleDirectory, Update
+from kvstore.cli.deploy.host_copy import HostCopy
 from kvstore.cli.render import note, print_json, warn
-from kvstore.cli.target import Target, kvctl_command
+from kvstore.cli.target import OPERATION_SECONDS, Target, kvctl_command
 from kvstore.remote import failure
 from kvstore.remote.failure import CommandFailed
 from kvstore.transport.certificates import LEAF_DAYS
@@ -35,9 +37,14 @@ _FILE = click.Path(exists=True, dir_okay=False, path_type=Path)
     epilog="\b\nExamples:\n"
     "  kvctl bundle cluster --host n1=10.0.0.1,zone=a --host n2=10.0.0.2,zone=b --host n3=10.0.0.3,zone=c\n"
     "  kvctl bundle cluster --host n4=10.0.0.4,zone=b --remove n2\n"
-    "  kvctl bundle cluster --renew"
+    "  kvctl bundle cluster --renew\n"
+    "  kvctl bundle cluster --adopt copies/n1 copies/n2 copies/n3"
 )
 @click.argument("directory", metavar="DIR", type=click.Path(file_okay=False, path_type=Path))
+@click.argument("copies", metavar="[COPY]...", nargs=-1, type=click.Path(exists=True, file_okay=False, path_type=Path))
+@click.option(
+    "--adopt", "adopting", is_flag=True, help=f"Start from a running cluster, given a COPY of each host's {ETC}."
+)
 @click.option(
     "--host",
     "hosts",
@@ -60,7 +67,9 @@ _FILE = click.Path(exists=True, dir_okay=False, path_type=Path)
 @click.option("--s3-credentials-file", type=_FILE, help="An AWS credentials file for the follower.")
 @click.option("--encryption-key-file", type=_FILE, help="Encrypt the archive with this key.")
 @kvctl_command
-async def bundle(target: Target, directory: Path, renew: bool, days: int, **options: Any) -> None:
+async def bundle(
+    target: Target, directory: Path, copies: tuple[Path, ...], adopting: bool, renew: bool, days: int, **options: Any
+) -> None:
     """Write the files for a secure cluster.
 
     DIR gets a CA and the secrets, one folder for each host, an environment file for kvctl, and the configuration for
@@ -68,20 +77,28 @@ async def bundle(target: Target, directory: Path, renew: bool, days: int, **opti
 
     Run the command again to change the bundle. Options that you leave out keep their values, and the secrets stay.
     """
+    if copies and not adopting:
+        raise click.UsageError(f"unexpected argument {visible(str(copies[0]))}: only --adopt takes more than DIR")
     try:
-        stored = BundleDirectory(directory)
-        described = _describe(stored.current, **options)
+        adopted = await adopt(_read_copies(copies), seconds=target.timeout or OPERATION_SECONDS) if adopting else None
+        stored = BundleDirectory(directory, adopted.files if adopted else None)
+        before = adopted.bundle if adopted else stored.current
+        described = _describe(before, **options)
         for name, option in ((AWS_CREDENTIALS, "s3_credentials_file"), (ENCRYPTION_KEY, "encryption_key_file")):
             if options[option] is not None:
-                stored.adopt(name, options[option])
+                stored.give_follower(name, options[option])
         update = stored.plan(described, renew=renew, days=days)
     except ValueError as error:
         raise CommandFailed("INVALID", str(error), exit_code=failure.USAGE) from None
     except OSError as error:
         raise CommandFailed("IO_ERROR", failure.describe_os_error(error), hint="nothing was changed") from None
     changed = {name.partition("/")[0] for name in stored.write(described, update)}
-    for warning in (*_warnings(described, update), *_losses(stored.current, described), *update.lockouts):
+    for warning in (*_warnings(described, update), *_losses(before, described), *update.lockouts):
         warn(warning)
+    for warning in adopted.warnings if adopted else ():
+        warn(warning)
+    if adopted and not stored.has_ca_key:
+        warn(f"hosts do not have the CA's key, which renewals and new hosts need: {CA_KEY_HINT}")
     hosts = [host.name for host in described.hosts if host.name in changed]
     if target.json:
         expiry = {name: f"{one.end:%Y-%m-%dT%H:%M:%SZ}" for name, one in update.validity.items()}
@@ -96,6 +113,13 @@ async def bundle(target: Target, directory: Path, renew: bool, days: int, **opti
         click.echo(visible(f"copy {directory / PROMETHEUS} to Prometheus"))
     if stored.current is None:
         click.echo(visible(f"then check the cluster: . {shlex.quote(str(directory / CLIENT_FILE))} && kvctl doctor"))
+
+
+def _read_copies(paths: tuple[Path, ...]) -> list[HostCopy]:
+    """Without copies, this machine's own settings serve as one."""
+    if not paths and not Path(ETC).exists():
+        raise ValueError(f"--adopt needs a copy of each host's {ETC}, as in: scp -r root@HOST:{ETC} COPY")
+    return [HostCopy.read(path) for path in paths or [Path(ETC)]]
 
 
 def _describe(
@@ -202,5 +226,6 @@ def _warnings(bundle: Bundle, update: Update) -> Iterator[str]:
         yield f"the archive is lost with {archive.host}, unless {archive.url} is on another machine's volume"
     elif not archive.s3_instance_role:
         environment = update.files[f"{archive.host}/{ARCHIVE}/env"]
-        if not any(name in environment for name in (b"AWS_SHARED", b"AWS_ACCESS", b"AWS_CONFIG", b"AWS_WEB")):
+        sources = (b"AWS_SHARED", b"AWS_ACCESS", b"AWS_CONFIG", b"AWS_WEB", b"--s3-instance-role")
+        if not any(name in environment for name in sources):
             yield "the follower has no credentials for the bucket: use --s3-credentials-file or --s3-instance-role"

@@ -19,6 +19,7 @@ from kvstore.cli.server.settings import PROCESSES_MAX
 PORT = 7001
 ETCD_PORT = 2379
 HOSTS_MAX = 256
+LOOPBACK_NAMES = ("localhost", "127.0.0.1", "::1")  # in every certificate that a bundle issues
 BUNDLE_FILE, HOST_FILE = "bundle.json", "host.json"
 SETTINGS_FILE, CLIENT_FILE = "settings.toml", "client.env"
 SECRETS, ARCHIVE, PROMETHEUS, GRAFANA = "secrets", "archive", "prometheus", "grafana"

@@ -24,7 +24,16 @@ from kvstore.backup.encryption import InvalidKeyFile, Keys
 from kvstore.base.limits import MIB
 from kvstore.cli.deploy import contents, node_settings
 from kvstore.cli.deploy.contents import ENCRYPTION_KEY, Files, Secrets
-from kvstore.cli.deploy.description import ARCHIVE, BUNDLE_FILE, FOLLOWER_UNIT, SECRETS, SETTINGS_FILE, Bundle, Host
+from kvstore.cli.deploy.description import (
+    ARCHIVE,
+    BUNDLE_FILE,
+    FOLLOWER_UNIT,
+    LOOPBACK_NAMES,
+    SECRETS,
+    SETTINGS_FILE,
+    Bundle,
+    Host,
+)
 from kvstore.cli.server.root_token_file import read_root_tokens
 from kvstore.cli.server.secret_file import read_secrets
 from kvstore.cli.text_input import decode_text, read_bounded
@@ -32,6 +41,8 @@ from kvstore.system.private_files import create_private, make_private_directory
 from kvstore.transport.certificates import KeyPair, Validity, hosts_of, make_ca, make_node, validity_of
 
 _T = TypeVar("_T")
+_CA_KEY = f"{SECRETS}/ca.key"
+CA_KEY_HINT = f"copy the key to {_CA_KEY}, or if it is lost, rotate the CA as docs/production.md describes"
 _ASSIGNMENT = re.compile(r"\s*([#;].*|[A-Za-z_][A-Za-z0-9_]*=.*)?")
 
 
@@ -48,28 +59,37 @@ class Update:
 class BundleDirectory:
     """Its methods raise ValueError for a file with bad content, and OSError."""
 
-    def __init__(self, path: Path) -> None:
+    def __init__(self, path: Path, adopted: Files | None = None) -> None:
+        """A new bundle starts with the `adopted` files, and makes the secrets that they lack."""
         self.path = path.absolute()
         self.current: Bundle | None = None
         self._new: Files = {}  # what is written once, and does not exist yet
         if (path / BUNDLE_FILE).exists():
+            if adopted is not None:
+                raise ValueError(f"{path} is a bundle already: adopt the cluster into a new directory")
             self.current = self._parse(BUNDLE_FILE, lambda data: msgspec.json.decode(data, type=Bundle))
         elif path.exists() and any(path.iterdir()):
             raise ValueError(f"{path} is neither empty nor a bundle: it has no {BUNDLE_FILE}")
         else:
-            ca = make_ca()
-            self._new = {f"{SECRETS}/ca.crt": ca.cert, f"{SECRETS}/ca.key": ca.key, ".gitignore": b"*\n"}
+            self._new = {".gitignore": b"*\n", **(adopted or {})}
+            if f"{SECRETS}/ca.crt" not in self._new:
+                ca = make_ca()
+                self._new |= {f"{SECRETS}/ca.crt": ca.cert, _CA_KEY: ca.key}
             for name in ("secret", "root-token", "prometheus-token"):
-                self._new[f"{SECRETS}/{name}"] = f"kvs_{secrets.token_urlsafe(32)}\n".encode()
+                self._new.setdefault(f"{SECRETS}/{name}", f"kvs_{secrets.token_urlsafe(32)}\n".encode())
         if not (path / SETTINGS_FILE).exists():
-            self._new[SETTINGS_FILE] = node_settings.TEMPLATE.encode()
+            self._new.setdefault(SETTINGS_FILE, node_settings.TEMPLATE.encode())
 
-    def adopt(self, name: str, source: Path) -> None:
+    @property
+    def has_ca_key(self) -> bool:
+        return self._has(_CA_KEY)
+
+    def give_follower(self, name: str, source: Path) -> None:
         """Keep a copy of `source` for the follower. An existing key is the only way to read the archive."""
         relative, data = f"{ARCHIVE}/{name}", read_bounded(source, MIB)
         if name == ENCRYPTION_KEY:
             _check_keys(source)
-            if (self.path / relative).exists() and self._read(relative) != data:
+            if self._has(relative) and self._read(relative) != data:
                 raise ValueError(f"the archive already has a key; to rotate it, edit {self.path / relative}")
         self._new[relative] = data
 
@@ -79,10 +99,12 @@ class BundleDirectory:
         follower = self._follower_files() if bundle.archive else {}
         update = Update(self._new | contents.shared_files(bundle, known, self.path))
         for host in bundle.hosts:
-            names = [host.address, *bundle.extra_names, "localhost", "127.0.0.1", "::1"]
+            names = [host.address, *bundle.extra_names]
             if renew or (pair := self._certificate(host, names)) is None:
-                ca = KeyPair(known.ca, self._read(f"{SECRETS}/ca.key"))
-                pair = make_node(ca, host.name, names, days=days)
+                if not self.has_ca_key:
+                    raise FileNotFoundError(f"{host.name} needs a new certificate, so the CA must sign: {CA_KEY_HINT}")
+                ca = KeyPair(known.ca, self._read(_CA_KEY))
+                pair = make_node(ca, host.name, [*names, *LOOPBACK_NAMES], days=days)
                 update.issued.append(host.name)
             update.validity[host.name] = validity_of(pair.cert, known.ca)
             files = contents.host_files(bundle, host, known, pair, settings[host.name], follower)
@@ -114,6 +136,9 @@ class BundleDirectory:
                 changed.append(name)
         return changed
 
+    def _has(self, name: str) -> bool:
+        return name in self._new or (self.path / name).exists()
+
     def _read(self, name: str) -> bytes:
         return self._new[name] if name in self._new else read_bounded(self.path / name, MIB)
 
@@ -139,7 +164,8 @@ class BundleDirectory:
         """The host's certificate, if it has one for all of `names`."""
         try:
             pair = KeyPair(self._read(f"{host.name}/node.crt"), self._read(f"{host.name}/node.key"))
-            return pair if set(names) <= set(hosts_of(x509.load_pem_x509_certificate(pair.cert))) else None
+            certificate = x509.load_pem_x509_certificate(pair.cert)
+            return pair if all(_is_valid_for(certificate, name) for name in names) else None
         except (FileNotFoundError, ValueError):
             return None
 
@@ -149,6 +175,9 @@ class BundleDirectory:
         old, new = map(x509.load_pem_x509_certificate, (self._read(f"{host.name}/node.crt"), pair.cert))
         if new.issuer != old.issuer:
             yield f"clients whose CA file lacks the new CA will not connect; first give them {SECRETS}/ca.crt"
+        earlier = [one.address for one in self.current.hosts] if self.current else []  # `bundle` reports a move itself
+        if lost := [name for name in hosts_of(old) if name not in earlier and not _is_valid_for(new, name)]:
+            yield f"clients will not connect to {host.name} as {', '.join(lost)}; --extra-name keeps a name"
         if {one.subject for one in old_cas} - {one.subject for one in cas}:
             yield f"client certificates will be refused if their CA is the one that has left {SECRETS}/ca.crt"
         old_tokens, tokens = (read_root_tokens(self.path / folder / "root-token") for folder in (host.name, SECRETS))
@@ -157,7 +186,7 @@ class BundleDirectory:
 
     def _follower_files(self) -> Files:
         folder = self.path / ARCHIVE
-        if not (folder / "env").exists():
+        if not self._has(f"{ARCHIVE}/env"):
             self._new[f"{ARCHIVE}/env"] = contents.FOLLOWER_TEMPLATE.encode()
         if (folder / ENCRYPTION_KEY).exists():
             _check_keys(folder / ENCRYPTION_KEY)
@@ -165,6 +194,10 @@ class BundleDirectory:
         names |= {name for name in self._new if name.startswith(f"{ARCHIVE}/")}
         files = {name.partition("/")[2]: self._read(name) for name in sorted(names)}
         return files | {"env": self._parse(f"{ARCHIVE}/env", _assignments)}
+
+
+def _is_valid_for(certificate: x509.Certificate, name: str) -> bool:
+    return not {name.lower(), f"*.{name.lower().partition('.')[2]}"}.isdisjoint(map(str.lower, hosts_of(certificate)))
 
 
 def _assignments(data: bytes) -> bytes:

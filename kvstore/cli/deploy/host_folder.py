@@ -17,6 +17,7 @@ from pathlib import Path
 import msgspec
 from cryptography import x509
 
+from kvstore.base.config import split_address
 from kvstore.base.errors import StartRefused
 from kvstore.base.limits import MIB
 from kvstore.base.trust import Trust
@@ -35,7 +36,7 @@ from kvstore.cli.deploy.description import (
 )
 from kvstore.cli.deploy.systemd import UNITS, InstallFailed
 from kvstore.cli.server.secret_file import read_secrets, with_bom_variants
-from kvstore.cli.server.settings import resolve
+from kvstore.cli.server.settings import ServeSettings, read_file, resolve
 from kvstore.cli.text_input import read_bounded
 from kvstore.storage.small_files import replace_file
 from kvstore.transport.tls import NodeTls, trust_of
@@ -67,17 +68,28 @@ def installed_record() -> HostRecord | None:
     for unit in (NODE_UNIT, FOLLOWER_UNIT):
         if (UNITS / unit).is_char_device():
             raise InstallFailed(f"{unit} is masked: run systemctl unmask {unit}")
-    if (INSTALLED / HOST_FILE).exists():
-        return read_record(INSTALLED)
-    if NODE_TOML.exists() or (UNITS / NODE_UNIT).exists():
-        raise InstallFailed(f"this machine has a node that was installed by hand: see {NODE_TOML} and {NODE_UNIT}")
-    return None
+    return read_record(INSTALLED) if (INSTALLED / HOST_FILE).exists() else None
+
+
+def is_set_up_by_hand() -> bool:
+    return not (INSTALLED / HOST_FILE).exists() and (NODE_TOML.exists() or (UNITS / NODE_UNIT).exists())
+
+
+def installed_listen(record: HostRecord) -> str:
+    """Where the installed node listens. A damaged file must be replaceable, so it gives the default."""
+    try:
+        listen = str(read_file(NODE_TOML)["listen"])
+        split_address(listen)
+    except (StartRefused, KeyError):
+        return node_settings.listen(record.host)
+    return listen
 
 
 @dataclass(frozen=True, slots=True)
 class HostFolder:
     path: Path
     record: HostRecord
+    settings: ServeSettings  # with the paths of this folder's files
     live: Files  # a running node reloads these, or does not read them
     fixed: Files  # it needs a restart for these
     follower: Files
@@ -102,14 +114,14 @@ class HostFolder:
 
         extra = sorted(f"{ARCHIVE}/{one.name}" for one in path.glob(f"{ARCHIVE}/*") if one.is_file())
         try:
-            live, fixed = load(CLIENT_FILE, *node_settings.FILES.values()), load(HOST_FILE, "node.toml", NODE_UNIT)
+            live, fixed = load(CLIENT_FILE, *node_settings.FILES.values()), load("node.toml", NODE_UNIT, HOST_FILE)
             follower = load(f"{ARCHIVE}/env", *extra, FOLLOWER_UNIT) if record.archive else {}
             files = {setting: str(path / name) for setting, name in node_settings.FILES.items()}
-            resolve(flags={"data": str(DATA), **files}, variables={}, config_file=path / "node.toml")
+            settings = resolve(flags={"data": str(DATA), **files}, variables={}, config_file=path / "node.toml")
             NodeTls(path / "node.crt", path / "node.key", path / "ca.crt", host=record.host.address)
         except (StartRefused, ValueError) as error:
             raise InstallFailed(f"a node would refuse the files in {path}: {error}") from None
-        return cls(path, record, live, fixed, follower)
+        return cls(path, record, settings, live, fixed, follower)
 
     def for_moved_host(self) -> HostFolder:
         """A node refuses a certificate that lacks its address, so the two must change together."""

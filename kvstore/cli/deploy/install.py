@@ -25,6 +25,7 @@ import click
 
 import kvstore
 from kvstore.base.text import visible
+from kvstore.cli.deploy import takeover
 from kvstore.cli.deploy.description import (
     ARCHIVE,
     DATA,
@@ -39,9 +40,19 @@ from kvstore.cli.deploy.description import (
     HostRecord,
     ip_of,
 )
-from kvstore.cli.deploy.host_folder import INSTALLED, SCRIPTS, HostFolder, installed_record, trust_in, write_files
+from kvstore.cli.deploy.host_folder import (
+    INSTALLED,
+    SCRIPTS,
+    Files,
+    HostFolder,
+    installed_listen,
+    installed_record,
+    is_set_up_by_hand,
+    trust_in,
+    write_files,
+)
 from kvstore.cli.deploy.local_host import LocalHost, NotYet, wait_for
-from kvstore.cli.deploy.systemd import Exited, InstallFailed, Service, State, require_systemd_and_root
+from kvstore.cli.deploy.systemd import Exited, InstallFailed, Service, State, mount_points, require_systemd_and_root
 from kvstore.cli.target import NumberRange
 
 FORMING_SECONDS = 3.0  # for a few attempts to reach the other hosts
@@ -72,6 +83,7 @@ def install(folder: Path, wait: bool, wait_max: float, force: bool, nat: bool, n
 
     Run it as root on that host, and again whenever its folder or the package has changed. Certificates and secrets are
     reloaded. Other changes need a restart, which waits until every shard keeps a majority without this host.
+    A folder from `kvctl bundle --adopt` also takes over a node that was set up by hand.
     """
 
     async def steps() -> None:
@@ -80,7 +92,8 @@ def install(folder: Path, wait: bool, wait_max: float, force: bool, nat: bool, n
         if is_first and not nat:
             _check_address(source.record.host)
         installation = Installation(source, installed, seconds=wait_max, force=force)
-        is_ready = await installation.install_node(wait=wait)
+        install_node = installation.take_over_node if is_set_up_by_hand() else installation.install_node
+        is_ready = await install_node(wait=wait)
         if source.follower and not no_follower:
             await installation.install_follower(verify=is_ready)
         else:
@@ -101,6 +114,8 @@ def uninstall(purge: bool, wait_max: float, force: bool) -> None:
 
     async def steps() -> None:
         if (record := installed_record()) is None:
+            if is_set_up_by_hand():
+                raise InstallFailed(f"this machine has a node that was set up by hand: see {INSTALLED} and {NODE_UNIT}")
             if purge and _has_files(Path(DATA)):
                 raise InstallFailed(f"kvstore install has not installed this machine, so {DATA} is left alone")
             _say("nothing is installed")
@@ -108,7 +123,7 @@ def uninstall(purge: bool, wait_max: float, force: bool) -> None:
         if purge:
             _refuse_inner_mounts()
         if not force:
-            await _reserve_stop(LocalHost(record), f"{record.host.name} was not stopped", wait_max)
+            await _reserve_stop(_installed_host(record), f"{record.host.name} was not stopped", wait_max)
         _remove_follower()
         NODE.remove()
         if not purge:
@@ -131,6 +146,10 @@ def _run(steps: Callable[[], Coroutine[Any, Any, None]]) -> None:
         asyncio.run(steps())
 
 
+def _installed_host(record: HostRecord) -> LocalHost:
+    return LocalHost(record, installed_listen(record))
+
+
 def _say(text: str) -> None:
     with suppress(OSError):  # a lost terminal must not leave a host half restarted
         click.echo(visible(text))
@@ -141,7 +160,7 @@ class Installation:
         self._source = source
         self._installed = installed  # before this run
         self._name = source.record.host.name
-        self._local = LocalHost(source.record)
+        self._local = LocalHost(source.record, source.settings.config.listen)
         self._seconds = seconds
         self._force = force
         self._began = time.time()
@@ -160,7 +179,7 @@ class Installation:
             return await self._await_cluster(wait=wait)
         if record.host.address != source.record.host.address:
             source = self._source = source.for_moved_host()
-        running = LocalHost(record)
+        running = _installed_host(record)
         if not self._force:
             await self._check_rotation(running)
         is_reloaded = await self._reload(running)
@@ -168,9 +187,19 @@ class Installation:
             write_files(source.fixed, NODE.user, keep_times=True)
             NODE.enable()
             return await self._await_cluster(wait=wait)
-        if not self._force:
-            await _reserve_stop(running, f"{self._name} needs a restart, and was left running", self._seconds)
-        return await self._restart(running, wait=wait)
+        return await self._restart(running, source.fixed, wait=wait)
+
+    async def take_over_node(self, *, wait: bool) -> bool:
+        """Like `install_node`, for a node that was set up by hand."""
+        source = self._source
+        running = takeover.check_same_node(source, NODE.state().pid)
+        NODE.create_user()
+        _check_program(NODE.user)
+        takeover.keep_files(source)
+        takeover.protect_files(NODE.user)
+        _say(f"taking over {self._name}; its files and units are kept in {takeover.KEPT}")
+        self._installed = source.record  # its follower, if it runs one, has the same archive
+        return await self._restart(running, source.live | source.fixed, wait=wait)
 
     async def _check_rotation(self, running: LocalHost) -> None:
         """Open connections outlive a new secret or certificate, so a peer would refuse it only much later."""
@@ -208,8 +237,10 @@ class Installation:
             _say(f"replaced {', '.join(sorted(path.name for path in replaced))}")
         return True
 
-    async def _restart(self, running: LocalHost, *, wait: bool) -> bool:
-        previous = write_files(self._source.fixed, NODE.user)
+    async def _restart(self, running: LocalHost, files: Files, *, wait: bool) -> bool:
+        if not self._force:
+            await _reserve_stop(running, f"{self._name} needs a restart, and was left running", self._seconds)
+        previous = write_files(files, NODE.user)
         try:
             NODE.restart()
             _say(f"restarted {self._name}")
@@ -221,7 +252,7 @@ class Installation:
         write_files(previous, NODE.user)
         NODE.restart()
         try:
-            await self._while_running(running.check_ready)
+            await self._while_running(running.check_serving)
         except NotYet as error:
             raise self._failure(f"{self._name} has its previous settings again, but is not ready: {error}") from None
         await running.release_stop()
@@ -348,7 +379,9 @@ def _check_identity(source: HostFolder, installed: HostRecord | None) -> bool:
         which = "" if installed.bundle == source.record.bundle else " of another bundle"
         raise InstallFailed(
             f"this machine is the host {installed.host.name}{which}",
-            "to reuse it, remove that host from its cluster and run kvstore uninstall --purge, which deletes its data",
+            *(["if that bundle is lost, kvctl bundle --adopt rebuilds it and keeps the data"] if which else []),
+            "to reuse the machine, remove that host from its cluster and run kvstore uninstall --purge, which deletes "
+            "its data",
         )
     return installed.host.address != source.record.host.address
 
@@ -408,8 +441,7 @@ def _remove_follower() -> None:
 
 def _refuse_inner_mounts() -> None:
     """A volume inside one of the folders is not this command's to erase."""
-    for line in Path("/proc/self/mountinfo").read_bytes().splitlines():
-        mount = Path(os.fsdecode(line.split()[4]))
+    for mount in mount_points():
         if any(folder.resolve() in mount.parents for folder in PURGED):
             raise InstallFailed(f"nothing was changed, because --purge would erase the volume on {mount}: unmount it")
 

@@ -1,6 +1,6 @@
 """Asks the nodes on this machine about themselves and their cluster.
 
-Invariant: every connection goes to a loopback address.
+Invariant: every connection goes to an address of this machine, on which its node listens.
 Invariant: hosts that are installed at the same time stop one after another. A host asks `can_stop` only while it holds
            a key in the cluster, which outlasts its stop. From then on, `can_stop` itself refuses the others.
 """
@@ -8,8 +8,10 @@ Invariant: hosts that are installed at the same time stop one after another. A h
 from __future__ import annotations
 
 import asyncio
+import ssl
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
+from pathlib import Path
 from typing import Any, TypeVar
 
 import aiohttp
@@ -18,6 +20,7 @@ from cryptography import x509
 from cryptography.hazmat.primitives.serialization import Encoding
 
 from kvstore.base import documents
+from kvstore.base.config import split_address
 from kvstore.base.ids import LOCK_KEYSPACE
 from kvstore.base.site import CONDITIONS
 from kvstore.base.trust import Trust
@@ -54,18 +57,30 @@ async def wait_for(check: Callable[[], Awaitable[T]], seconds: float) -> T:
         await asyncio.sleep(PAUSE_SECONDS)
 
 
-class LocalHost:
-    """Uses the installed CA and root token. Every method raises NotYet."""
+class _LocalCredentials(Credentials):
+    """Accepts any server certificate from the cluster's CA: a host's own need not name a local address."""
 
-    def __init__(self, record: HostRecord) -> None:
+    def ssl_context(self) -> ssl.SSLContext | None:
+        if (context := super().ssl_context()) is not None:
+            context.check_hostname = False
+        return context
+
+
+class LocalHost:
+    """Uses the CA and the root token in the folder `files`. Every method raises NotYet."""
+
+    def __init__(self, record: HostRecord, listen: str, *, files: Path = INSTALLED, tls: bool = True) -> None:
+        address, port = split_address(listen)
         self._name = record.host.name
-        self._loopback = "::1" if record.host.is_ipv6 else "127.0.0.1"
+        self._address = {"0.0.0.0": "127.0.0.1", "::": "::1"}.get(address, address)
         self._nodes = record.host.nodes(record.processes)
-        self._ports = list(self._nodes.values())
-        self._urls = [f"https://{'[::1]' if record.host.is_ipv6 else self._loopback}:{port}" for port in self._ports]
+        self._ports = list(range(port, port + record.processes))
+        host = f"[{self._address}]" if ":" in self._address else self._address
+        self._urls = [f"{'https' if tls else 'http'}://{host}:{port}" for port in self._ports]
+        self._ca_file, self._token_file = files / "ca.crt" if tls else None, files / "root-token"
 
     def _credentials(self) -> Credentials:
-        return Credentials(self._urls, ca_file=INSTALLED / "ca.crt", token_file=INSTALLED / "root-token")
+        return _LocalCredentials(self._urls, ca_file=self._ca_file, token_file=self._token_file)
 
     def _rest(self) -> Rest:
         return Rest(tuple(self._urls[:1]), timeout=REQUEST_SECONDS, credentials=self._credentials())
@@ -99,7 +114,7 @@ class LocalHost:
         for port in self._ports:
             try:
                 async with asyncio.timeout(REQUEST_SECONDS):
-                    _, writer = await asyncio.open_connection(self._loopback, port, ssl=context)
+                    _, writer = await asyncio.open_connection(self._address, port, ssl=context)
             except (TimeoutError, OSError) as error:
                 raise NotYet(f"no answer on port {port}: {describe(error)}") from None
             served = writer.get_extra_info("ssl_object").getpeercert(binary_form=True)
@@ -107,12 +122,16 @@ class LocalHost:
             if served != leaf:
                 raise NotYet(f"port {port} serves another certificate than the installed one")
 
+    async def check_serving(self) -> None:
+        for node in range(len(self._urls)):
+            await self._ask("/readyz", documents.Ready, node=node)
+
     async def check_ready(self) -> None:
         """That every node serves requests, with the installed certificates and secrets."""
         await self.check_certificate()
+        await self.check_serving()
         installed = await asyncio.to_thread(trust_in, INSTALLED)
         for node in range(len(self._urls)):
-            await self._ask("/readyz", documents.Ready, node=node)
             trust = await self._trust("/v1/status", node=node)
             if trust != installed:
                 raise NotYet("it has not loaded the installed secret or CA")

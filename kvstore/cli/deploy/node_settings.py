@@ -11,10 +11,12 @@ from typing import Any
 from kvstore.cli.deploy.description import ETC, ETCD_PORT, LOGS, SETTINGS_FILE, Bundle, Host
 from kvstore.cli.server.settings import SETTINGS
 
-TEMPLATE = f"""\
+_HEADER = """\
 # Further settings for every node; `kvstore serve --help` lists them.
 # After a change, run `kvctl bundle` on this directory, and install each host's folder again.
-
+"""
+TEMPLATE = f"""\
+{_HEADER}
 # memory = "2GiB"
 # log-format = "json"
 # audit-log = "{LOGS}/audit.log"
@@ -32,9 +34,8 @@ FILES = {  # by setting
     "initial-credentials": "credentials.json",
 }
 MEMBERS = "initial-cluster"
-_DECIDED = {*FILES, MEMBERS, "name", "data", "processes", "listen", "advertise", "join", "labels", "insecure"}
-_DECIDED |= {"first-start-file"}  # by the unit
-_DECIDED |= {"tls-mode", "auth-mode", "secret-mode"}  # a bundle's cluster is secure from its start
+DECIDED = {*FILES, MEMBERS, "name", "data", "processes", "advertise", "join", "labels", "insecure"}
+DECIDED |= {"first-start-file"}  # by the unit
 _PARSERS = {setting.name: setting.parse for setting in SETTINGS}
 
 
@@ -56,7 +57,7 @@ def _checked(table: Mapping[str, Any]) -> dict[str, Any]:
     values = {}
     for key, value in table.items():
         name = key.replace("_", "-")
-        if name in _DECIDED:
+        if name in DECIDED:
             raise ValueError(f"{key} is set by kvctl bundle")
         if name not in _PARSERS:
             close = difflib.get_close_matches(name, _PARSERS, n=1)
@@ -72,26 +73,43 @@ def _checked(table: Mapping[str, Any]) -> dict[str, Any]:
     return values
 
 
+def settings_toml(by_host: Mapping[str, Mapping[str, Any]]) -> str:
+    """The inverse of `parse_settings`."""
+    first, *others = by_host.values()
+    shared = {name: value for name, value in first.items() if all(one.get(name) == value for one in others)}
+    text = f"{_HEADER}\n" + "".join(_line(name, value) for name, value in shared.items())
+    for host, values in by_host.items():
+        if own := "".join(_line(name, value) for name, value in values.items() if name not in shared):
+            text += f"\n[host.{json.dumps(host)}]\n{own}"
+    return text
+
+
 def node_toml(bundle: Bundle, host: Host, further: Mapping[str, Any]) -> str:
+    header = f"# Written by kvctl bundle. Put changes in the bundle's {SETTINGS_FILE}: this file gets replaced.\n"
+    return header + "".join(_line(*setting) for setting in {**derived_settings(bundle, host), **further}.items())
+
+
+def derived_settings(bundle: Bundle, host: Host) -> dict[str, Any]:
     """Every host lists all hosts as initial members, whenever it was added.
 
     Invariant: a node with an empty directory joins the cluster of any listed host, and forms a new one only if all of
     them answer that they never had one. So the same folder serves the first start, a replacement and a rebuild.
     """
-    everywhere = "[::]" if host.is_ipv6 else "0.0.0.0"  # the host's name may resolve to loopback on the host itself
-    values: dict[str, Any] = {
+    return {
         "name": host.name,
-        "listen": f"{everywhere}:{host.port}",
+        "listen": listen(host),
         "advertise": host.at(host.port),
         "processes": bundle.processes,
         "labels": ",".join(f"{name}={value}" for name, value in {"host": host.name, **host.labels}.items()),
         MEMBERS: ",".join(f"{one.name}={one.at(one.port)}" for one in bundle.hosts),
-        **({"etcd-listen": f"{everywhere}:{ETCD_PORT}"} if bundle.etcd else {}),
+        **({"etcd-listen": listen(host, ETCD_PORT)} if bundle.etcd else {}),
         **{setting: str(ETC / name) for setting, name in FILES.items()},
-        **further,
     }
-    header = f"# Written by kvctl bundle. Put changes in the bundle's {SETTINGS_FILE}: this file gets replaced.\n"
-    return header + "".join(_line(name, value) for name, value in values.items())
+
+
+def listen(host: Host, port: int | None = None) -> str:
+    """On all interfaces, because the host's name may resolve to loopback on the host itself."""
+    return f"{'[::]' if host.is_ipv6 else '0.0.0.0'}:{port or host.port}"
 
 
 def _line(name: str, value: object) -> str:

@@ -28,9 +28,16 @@ class Exited(InstallFailed):
     """A service has ended instead of starting to work."""
 
 
-def run(*command: str) -> str:
+def run(*command: str, **variables: str) -> str:
     try:
-        ended = subprocess.run(command, capture_output=True, text=True, errors="replace", timeout=COMMAND_SECONDS)
+        ended = subprocess.run(
+            command,
+            env=os.environ | variables,
+            capture_output=True,
+            text=True,
+            errors="replace",
+            timeout=COMMAND_SECONDS,
+        )
     except subprocess.TimeoutExpired:
         raise InstallFailed(f"`{' '.join(command)}` did not end within {COMMAND_SECONDS:g} s") from None
     if ended.returncode:
@@ -43,6 +50,10 @@ def require_systemd_and_root() -> None:
         raise InstallFailed("this machine does not run systemd; start `kvstore serve` with its own service manager")
     if os.geteuid() != 0:
         raise InstallFailed("run this command as root")
+
+
+def mount_points() -> list[Path]:
+    return [Path(os.fsdecode(line.split()[4])) for line in Path("/proc/self/mountinfo").read_bytes().splitlines()]
 
 
 @dataclass(frozen=True, slots=True)
@@ -72,7 +83,8 @@ class Service:
         )
 
     def create_user(self) -> None:
-        run("systemd-sysusers", "--inline", f'u {self.user} - "{self.user} service"')
+        """Also if a unit with DynamicUser= runs under that name: its user disappears when it stops."""
+        run("systemd-sysusers", "--inline", f'u {self.user} - "{self.user} service"', SYSTEMD_NSS_DYNAMIC_BYPASS="1")
 
     def enable(self) -> None:
         run("systemctl", "daemon-reload")
