@@ -14,6 +14,8 @@ from pathlib import Path
 import pytest
 from hypothesis import HealthCheck, settings
 
+from kvstore.cli.messages import print_messages
+
 pytest_plugins = ["tests.ci.recorder", "tests.required_tools", "tests.tiers", "tests.timeouts"]
 
 FOLDER = Path(__file__).parent
@@ -34,6 +36,7 @@ def pytest_addoption(parser: pytest.Parser) -> None:
 def pytest_configure(config: pytest.Config) -> None:
     # Hypothesis does hold its generator, but looks for the holder with gc.get_referrers, which skips frozen objects.
     config.addinivalue_line("filterwarnings", "ignore:It looks like `register_random` was passed")
+    print_messages()  # the first kvctl command does this for its whole process, so tests would depend on their order
     # A background job inherits ignored signals (SIGHUP under nohup), and so would the processes that tests signal.
     for number in (signal.SIGINT, signal.SIGQUIT, signal.SIGHUP):
         if signal.getsignal(number) == signal.SIG_IGN:
