@@ -21,7 +21,13 @@ SHARES = 16
 """The slow tier is divided into this many shares. Raise it when a landing takes more than 20 minutes."""
 WORKERS = 3  # for slow tests
 
-BUILDS = ("tests/compose/", "tests/deploy/test_production.py", "tests/deploy/test_standby.py", "tests/package/")
+BUILDS = (
+    "tests/compose/",
+    "tests/deploy/test_adoption.py",
+    "tests/deploy/test_production.py",
+    "tests/deploy/test_standby.py",
+    "tests/package/",
+)
 SIMULATIONS = ("tests/raft/", "tests/jepsen/test_bugs.py")
 """Building images and virtual environments stalls fsync for seconds, so those tests run beside simulations only."""
 
