@@ -4,9 +4,11 @@ import contextlib
 import os
 import subprocess
 import time
+from collections import Counter
 
 from kvstore.system.child_process import tie_to_parent
 from kvstore.testing import START_SECONDS_MAX, ThreadedCluster
+from kvstore.testing.polling import eventually
 from kvstore.testing.ports import free_port
 from tests.etcd.clients import GatewayClient, Refused
 
@@ -35,6 +37,21 @@ class EtcdCluster(ThreadedCluster):
 
     def memory(self, name):
         return self.nodes[name].host.environment.memory
+
+    def hold_placement(self):
+        """Stop rebalancing, and wait until each shard is on the three nodes that will keep it.
+
+        A new cluster of four moves replicas at once. A move that has begun still finishes, and the node that it leaves
+        keeps its copy for some seconds, so three copies alone prove nothing.
+        """
+        placement = self.nodes["n1"].admin.placement
+        self._call(placement.set_settings({"rebalance": False}))
+        eventually(lambda: all(one["state"] != "running" for one in self._call(placement.operators())))
+
+        def copies():
+            return Counter(group for node in self.nodes.values() for group in list(node.host.core.replicas))
+
+        eventually(lambda: set(copies().values()) == {3})
 
     def wait_agreed(self):
         """Wait until the replicas of each shard have applied the same entries, with the same resulting revision."""

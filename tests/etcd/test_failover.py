@@ -106,6 +106,7 @@ def holders(cluster, keyspace):
 @pytest.mark.slow
 def test_a_node_without_a_replica_asks_the_one_that_is_left():
     with EtcdCluster(4) as cluster:
+        cluster.hold_placement()
         revision = put_everywhere(cluster)
         leader, follower, left = holders(cluster, 2)
         (outsider,) = set(cluster.nodes) - {leader, follower, left}
@@ -119,6 +120,7 @@ def test_a_node_without_a_replica_asks_the_one_that_is_left():
 @pytest.mark.slow
 def test_a_node_that_restarts_without_the_meta_group_learns_the_keyspace_from_a_peer(monkeypatch):
     with EtcdCluster(4) as cluster:
+        cluster.hold_placement()
         revision = put_everywhere(cluster)
         meta = holders(cluster, 0)
         (outsider,) = set(cluster.nodes) - set(meta)

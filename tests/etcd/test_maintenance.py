@@ -38,8 +38,7 @@ def cluster(tmp_path_factory):
     audit = tmp_path_factory.mktemp("maintenance") / "audit"
     listeners = ("127.0.0.1:0", "127.0.0.1:0=other")
     with EtcdCluster(4, etcd_listen=listeners, root_tokens=(ROOT,), audit_log=audit) as cluster:
-        administer(cluster, "PATCH", "settings", {"rebalance": False})
-        eventually(lambda: len(replicas(cluster)) == 3)
+        cluster.hold_placement()
         yield cluster
 
 

@@ -84,6 +84,7 @@ def settle(cluster, size):
 def test_reports_are_the_same_after_a_restart_also_while_a_member_is_down(monkeypatch):
     monkeypatch.setattr(node_etcd, "HOLD_SECONDS", TIMEOUT_SECONDS / 2)
     with EtcdCluster(4, flush_interval_ms=200) as cluster:
+        cluster.hold_placement()
         with GrpcClient(cluster.etcd_address("n1")) as client:
             lease = client.call("LeaseGrant", TTL=600).ID
             for _ in range(4):
