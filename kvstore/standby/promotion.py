@@ -232,13 +232,19 @@ class Promotion:
         steps: dict[str, tuple[int, StartTimers | None]] = {
             name: (
                 max(floor_above(*one[name], now_ms) for one in seen if name in one),
-                StartTimers(cuts[name].clock_ms if name in cuts else None),
+                StartTimers(self._clock_ms(name) if name in cuts else None),
             )
             for name in seen[0]
         }
         self._outcome.revisions = await visit_shards(ledger, self._link.session, steps)
         await self._record_origin(max(now_ms, self._marked_ms))
         await ledger.change(role="promoting")
+
+    def _clock_ms(self, name: str) -> int:
+        """TTLs have run for as long as the keyspace is known to have equalled its cut. An idle one gets no new cuts."""
+        cut, following = self._outcome.cuts[name], self._ledger.following
+        current_ms = following.current_ms.get(name, 0) if following else 0
+        return cut.clock_ms + max(0, current_ms - cut.time_ms)
 
     async def _archived(self) -> dict[str, tuple[int, int]]:
         """The highest revisions of the other sites, which are above the clock's floor only if their data was."""

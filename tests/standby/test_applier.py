@@ -112,6 +112,22 @@ def test_timers_stand_still_until_the_promotion(pair):
     new("check")
 
 
+def test_a_ttl_ages_while_its_keyspace_is_idle(pair):
+    old, new = pair
+    new.standby_follow()
+    with old.client() as kv:
+        put_at = time.monotonic()
+        kv.put("code", "1", ttl=1_000)
+        old.archive_follow()
+        new.await_cuts(old.cut())
+        eventually(lambda: kv.ttl("code") < 992)
+    old.demote()
+    new.promote()
+    with new.client() as kv:
+        left = kv.ttl("code")
+    assert 1_000 - (time.monotonic() - put_at) <= left < 994
+
+
 def test_the_applier_resumes_and_reloads_after_a_gap(pair):
     old, new = pair
     with old.client() as kv:
