@@ -126,12 +126,17 @@ def _owner(histories: Mapping[str, History]) -> str:
     return next(iter(histories.values())).newest.cluster
 
 
+def is_after_copy(time_ms: int, newest: ClusterManifest, descent: Descent) -> bool:
+    """Whether the descendant's restore or recovery had begun by then. Releases before 0.6 did not record that."""
+    families = set(map(family_of, newest.clusters))
+    began = [at_ms for cluster, at_ms in descent.began_ms.items() if family_of(cluster) in families]
+    return time_ms > max(began, default=time_ms)
+
+
 def _sign_of_owner(history: History, descent: Descent) -> str:
-    """Empty if there is none. Releases before 0.6 did not record when a descendant began."""
-    families = set(map(family_of, history.newest.clusters))
-    began = [time_ms for cluster, time_ms in descent.began_ms.items() if family_of(cluster) in families]
+    """Empty if there is none."""
     if history.is_followed:
         return "is still being archived there"
-    if began and history.written_ms > max(began):
+    if is_after_copy(history.written_ms, history.newest, descent):
         return f"was still being archived there at {format_ms(history.written_ms)}, after this copy of it was begun"
     return ""

@@ -4,7 +4,8 @@ The steps are: check the owner, apply the newest cuts, mark the archive, raise t
 the shards, and admit clients. Only the cuts depend on the size of the data. The command can be repeated.
 
 Invariant: even with `force`, every keyspace of a standby is exactly one cut.
-Invariant: without `force`, the owner is demoted or silent, and the standby has all that the archive is known to hold.
+Invariant: without `force`, the owner is demoted or silent, and the cluster lacks no cut that is known to exist,
+           unless its restore has chosen an earlier one.
 Invariant: no client is admitted before every shard's revision is above any that another site can have issued.
 """
 
@@ -18,11 +19,12 @@ from functools import partial
 
 from kvstore.archive.catalog import NotRestorable
 from kvstore.archive.claim import Claim
+from kvstore.archive.cluster import Descent
 from kvstore.archive.location import is_followed
+from kvstore.archive.ownership import is_after_copy
 from kvstore.archive.view import ArchiveView
 from kvstore.backup.frames import BackupDamaged
 from kvstore.backup.store import AlreadyExists, StoreError
-from kvstore.base import documents
 from kvstore.base.ids import family_of
 from kvstore.base.revision_floor import floor_above
 from kvstore.base.site import AppliedCut
@@ -30,6 +32,7 @@ from kvstore.operations.mirror import StartTimers
 from kvstore.remote.archive_reports import location_of
 from kvstore.remote.failure import CommandFailed
 from kvstore.remote.reporting import note, warn
+from kvstore.remote.rest_cluster import RestCluster
 from kvstore.restore.source import note_restoring
 from kvstore.standby.applier import BUSY_REPORT_SECONDS, Applier, Link
 from kvstore.standby.ledger import patiently
@@ -60,6 +63,7 @@ class Promotion:
         self._force = force
         self._outcome = Outcome()
         self._lineage: list[str] = []  # the clusters whose data this one has
+        self._descent = Descent()  # not of a standby
         self._source: Source | None = None  # None if the archive cannot be read
         self._written_ms = 0  # the last sign of its owner
         self._marked_ms = 0
@@ -90,8 +94,8 @@ class Promotion:
         if (following := ledger.following) is not None:
             self._lineage, prefer = [following.source] if following.source else [], following.archive
         else:
-            ancestors = (await ledger.get("/v1/ancestors", documents.Ancestors))["clusters"]
-            self._lineage, prefer = [ledger.cluster, *ancestors], ledger.cluster
+            self._descent = await patiently(RestCluster(ledger.rest).descent)
+            self._lineage, prefer = [ledger.cluster, *self._descent.ancestors], ledger.cluster
         try:
             source = await link.source(*self._lineage, prefer=prefer)
             self._written_ms, self._source = await link.blocking(source.archive.latest_ms), source
@@ -113,10 +117,17 @@ class Promotion:
         if ledger.role != "standby" and not is_descendant:
             hint = "run kvctl standby follow first, or pass --force to give those writes up"
             self._unless_forced(f"this cluster lacks the writes of cluster {owner}, which owns the archive", hint)
-        if source.manifest.released or self._force:
-            return
-        if await is_followed(source.archive, source.manifest, self._link.blocking, await ledger.time_ms()):
+        if not (source.manifest.released or self._force) and await is_followed(
+            source.archive, source.manifest, self._link.blocking, await ledger.time_ms()
+        ):
             raise _still_archiving(owner)
+        if ledger.role != "standby" and is_descendant:
+            cut_ms = max((time_ms for _, time_ms in (await self._archived()).values()), default=0)
+            if is_after_copy(cut_ms, source.manifest, self._descent):
+                self._unless_forced(
+                    f"this cluster lacks the cuts that cluster {owner} has stored since this copy of it was begun",
+                    "restore the archive into a new cluster, or pass --force to give their writes up",
+                )
 
     async def _mark(self) -> None:
         if (source := self._source) is None:

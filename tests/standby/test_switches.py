@@ -152,6 +152,22 @@ def test_a_restored_cluster_is_promoted_and_a_stranger_is_not(site):  # noqa: F8
     assert follower.wait(60) == 0
 
 
+@pytest.mark.parametrize("is_demoted", [False, True])
+def test_a_restored_cluster_is_promoted_only_with_the_newest_cuts(site, is_demoted):  # noqa: F811
+    old, early, late = site("a"), site("b"), site("c")
+    old("put", "key", "1")
+    old.cut()
+    early("restore", "arc")
+    old("put", "key", "2")
+    old.cut()
+    if is_demoted:
+        old.demote()
+    assert "lacks the cuts" in early.refusal("promote")
+    late("restore", "arc")
+    late.promote()
+    assert late.contents()["default"][b"key"][0] == b"2"
+
+
 def test_clients_that_list_both_sites_reach_the_active_one(site):  # noqa: F811
     old, new = (site(name, etcd_listen=("127.0.0.1:0",)) for name in "ab")
     old("put", "key", "1")
