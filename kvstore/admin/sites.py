@@ -3,6 +3,8 @@
 kvstore/standby decides what to change, and in which order.
 
 Invariant: a Mirror reaches a shard only with the epoch that the policy has.
+Invariant: a cluster that is founded as a standby never serves clients before its promotion. They may list both sites,
+           and one write would keep it active beside the other.
 Invariant: the metrics come from the local policy and meta replica, so they need no leader.
 """
 
@@ -11,6 +13,7 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections.abc import Callable
+from contextlib import suppress
 from functools import partial
 
 import msgspec
@@ -20,10 +23,10 @@ from kvstore.admin import calls
 from kvstore.admin.access import NodeAccess, catch_up_meta
 from kvstore.admin.policy import PolicyAdmin
 from kvstore.base import documents
-from kvstore.base.errors import Conflict, DamagedRecord, Forbidden, Invalid
+from kvstore.base.errors import Conflict, DamagedRecord, Forbidden, Invalid, KVError, Unavailable
 from kvstore.base.ids import LOCK_KEYSPACE, META_SHARD
 from kvstore.base.limits import ETCD_REQUEST_BYTES_MAX
-from kvstore.base.site import CONDITIONS, Site, SiteChange
+from kvstore.base.site import CONDITIONS, FOUNDED_AS_STANDBY, Following, Site, SiteChange
 from kvstore.base.versions import Feature
 from kvstore.host.driver import HostDriver
 from kvstore.meta import standby
@@ -37,6 +40,8 @@ from kvstore.state.shard import ShardState
 from kvstore.wire.stream import Mutate
 
 logger = logging.getLogger(__name__)
+
+RETRY_SECONDS = 0.1
 
 
 class SiteAdmin:
@@ -64,8 +69,18 @@ class SiteAdmin:
     def on_inactive(self, callback: Callable[[], None]) -> None:
         self._policy.cache.listeners.append(lambda: None if self.site.role == "active" else callback())
 
+    async def record_initial_role(self) -> None:
+        """Every founder tries until one has succeeded."""
+        change = SiteChange(turn=1, id="initial-role", role="standby", following=Following(applier="", location=""))
+        while self.site == FOUNDED_AS_STANDBY:
+            with suppress(KVError):
+                await self.change(change)
+            await asyncio.sleep(RETRY_SECONDS)
+
     async def describe(self) -> documents.Standby:
         self._environment.cluster_version.require(Feature.STANDBY)
+        if self.site == FOUNDED_AS_STANDBY:
+            raise Unavailable("the new cluster has not recorded its role yet")
         return await self._node.at_leader(META_SHARD, calls.site())
 
     async def change(self, change: SiteChange) -> documents.SiteChanged:

@@ -92,6 +92,7 @@ class NodeConfig:
     initial_cluster: Mapping[str, str] = field(default_factory=dict)  # name -> address, this node included
     join: tuple[str, ...] = ()
     first_start_file: Path | None = None  # while it exists, an empty directory forms no cluster; see meta/first_start
+    initial_role: str = "active"  # or "standby": the role of a cluster that this node founds
     labels: Mapping[str, str] = field(default_factory=dict)
     cluster_secrets: tuple[bytes, ...] = field(default=(), repr=False)  # the first signs; all are accepted
     secret_mode: Phase = Phase.REQUIRE
@@ -143,6 +144,8 @@ class NodeConfig:
             )
         if self.first_start_file and Path(self.first_start_file).absolute().is_relative_to(Path(self.data).absolute()):
             raise StartRefused("--first-start-file must be outside --data, or it would be lost with the data")
+        if self.initial_role not in ("active", "standby"):
+            raise StartRefused("--initial-role must be active or standby")
         if len(set(self.initial_cluster.values())) != len(self.initial_cluster):
             raise StartRefused("--initial-cluster lists the same address twice")
         if not 0 < self.tick_ms <= self.heartbeat_ms <= self.election_ms // 4:

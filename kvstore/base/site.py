@@ -140,6 +140,10 @@ class Site(msgspec.Struct, frozen=True, omit_defaults=True):
         return Site(role, self.epoch + ((role in PASSIVE) != is_passive(self.epoch)), self.locks)
 
 
+FOUNDED_AS_STANDBY = Site("standby")
+"""What a founder with --initial-role standby takes the site for, until the meta group has recorded a role."""
+
+
 def is_passive(epoch: int) -> bool:
     """A site's epoch counts the changes between a PASSIVE role and another, so the later of two is the higher."""
     return epoch % 2 == 1

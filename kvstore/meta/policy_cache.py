@@ -18,6 +18,7 @@ from pathlib import Path
 
 import msgspec
 
+from kvstore.base.site import FOUNDED_AS_STANDBY
 from kvstore.meta.policy import Policy
 from kvstore.storage.held_path import require_in_place
 from kvstore.storage.small_files import read_file, replace_file
@@ -43,6 +44,8 @@ class PolicyCache:
         """A serving node passes `save=False` and calls `save`: a disk that hangs must not stop its event loop."""
         if self.current is not None and policy.version <= self.current.version:
             return
+        if self.current is not None and self.current.site == FOUNDED_AS_STANDBY and not policy.site.epoch:
+            policy = msgspec.structs.replace(policy, site=FOUNDED_AS_STANDBY)
         self.current = policy
         self._is_saved = save or self._path is None
         if save:

@@ -34,6 +34,7 @@ from kvstore.base.errors import StartRefused, StorageFault
 from kvstore.base.ids import random_id
 from kvstore.base.metrics import Metrics
 from kvstore.base.security import security_warnings
+from kvstore.base.site import FOUNDED_AS_STANDBY
 from kvstore.base.tasks import Tasks
 from kvstore.base.trust import Trust
 from kvstore.gossip.endpoint import Endpoint, UdpEndpoint, bind_datagrams
@@ -43,6 +44,7 @@ from kvstore.host.driver import HostDriver
 from kvstore.host.file_watch import FileWatch
 from kvstore.host.gauges import add_host_gauges
 from kvstore.host.scrub import Scrubber
+from kvstore.meta.policy import Policy
 from kvstore.meta.policy_cache import PolicyCache
 from kvstore.meta.replacement import Membership
 from kvstore.node.components import MemberStore, NodeServer, NodeStores, NodeTransport
@@ -379,6 +381,7 @@ class Node:
         self._spawn(self.admin.observation.run(), "event-log")
         self._spawn(self.admin.policy.run(), "policy")
         self._spawn(self.admin.policy.keep_saved(), "policy-file")
+        self._spawn(self.admin.sites.record_initial_role(), "initial-role")
         self._spawn(self.admin.consistency.run(), "consistency-check")
         self._spawn(self.admin.keyspaces.deletion.run(), "keyspace-deletion")
         self._spawn(self.admin.placement.large_groups.run(), "large-groups")
@@ -561,6 +564,8 @@ class Node:
         """Build the router and the administration on top of it."""
         assert self._identity is not None
         policy = PolicyCache(stores.policy_file, self._identity.current.cluster, repairs=True)
+        if self.has_founded and self.config.initial_role == "standby":
+            policy.learn(Policy(site=FOUNDED_AS_STANDBY))
         for file in policy.damaged:
             environment.disk_health.add(file, NO_SHARD, "the checksum does not match", Repair.REWRITTEN)
         self._authenticator = Authenticator(self.config, policy, self._cluster_clock, self.metrics)

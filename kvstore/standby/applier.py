@@ -41,7 +41,7 @@ from kvstore.remote.archive_reports import location_of
 from kvstore.remote.failure import CommandFailed
 from kvstore.restore.archive_source import parallel_for
 from kvstore.restore.keyspaces import create_keyspace
-from kvstore.standby.configuration import mirror_policy, mirror_settings
+from kvstore.standby.configuration import mirror_policy, mirror_settings, read_policy
 from kvstore.standby.ledger import Ledger, patiently
 from kvstore.standby.shards import CutWriter, Overtaken
 from kvstore.standby.source import Source, Step
@@ -187,6 +187,9 @@ class Applier:
         manifest, report = source.manifest, self._report
         wanted = {name: series for series, name in manifest.keyspaces.items()}
         self._keyspaces = await self._ledger.keyspaces()
+        kept = set(report.kept)
+        if not (report.archive or report.source):  # nothing has come from another site yet
+            kept = {one.name for one in (await read_policy(self._ledger)).credentials}
         # A keyspace that the standby lacks is behind from when it first appeared.
         appeared = {name: manifest.time_ms for name in wanted if name not in self._keyspaces}
         self._report = replace(
@@ -197,7 +200,7 @@ class Applier:
             if report.source
             else "",  # until it has data, any archive may take this one's place
             interval_seconds=manifest.interval_ms / 1_000,
-            kept=tuple(sorted({*report.kept} - {one.name for one in manifest.policy.credentials})),
+            kept=tuple(sorted(kept - {one.name for one in manifest.policy.credentials})),
             current_ms=appeared | {name: at_ms for name, at_ms in report.current_ms.items() if name in wanted},
         )
         for name in list(self._keyspaces):

@@ -25,7 +25,6 @@ from kvstore.remote.failure import CommandFailed
 from kvstore.remote.reporting import warn
 from kvstore.remote.rest_cluster import RestCluster
 from kvstore.standby.applier import Link
-from kvstore.standby.configuration import read_policy
 from kvstore.standby.ledger import Ledger
 from kvstore.standby.shards import announce_role
 
@@ -114,10 +113,7 @@ async def has_successor(link: Link) -> bool:
 
 async def become_standby(link: Link) -> None:
     """An active cluster must be empty, and any other must have a successor. Raises CommandFailed."""
-    ledger, following = link.ledger, partial(Following, applier="", location=location_of(link.url))
-    if ledger.role == "active":
-        kept = tuple(one.name for one in (await read_policy(ledger)).credentials)
-        await ledger.change(role="standby", following=following(kept=kept))
-    else:
-        await ledger.change(role="standby", following=following(source=ledger.cluster))
+    ledger = link.ledger
+    source = "" if ledger.role == "active" else ledger.cluster
+    await ledger.change(role="standby", following=Following(applier="", location=location_of(link.url), source=source))
     logger.info("the cluster is now a standby, and refuses clients until it is promoted")

@@ -257,6 +257,7 @@ def test_only_neighbouring_steps_of_a_rotation_work_together(rotated):
 def test_a_standby_has_its_own_monitoring_credential_and_keeps_its_service():
     bundle(f"{THREE} --standby-of s3://b/p")
     assert b"kvctl standby follow --and-archive s3://b/p" in files()["n3/kvstore-archive.service"]
+    assert all(b'initial-role = "standby"' in files()[f"{host}/node.toml"] for host in ("n1", "n2", "n3"))
     assert b"prometheus-" in files()["n1/credentials.json"]
     assert changed_by("") == set()
     assert "it will apply no more cuts" in bundle("--archive s3://b/p").stderr

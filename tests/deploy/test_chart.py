@@ -170,6 +170,8 @@ def test_a_standby_applies_the_archive_that_it_will_write():
     (container,) = pod_of(objects["Deployment/kvstore-archive"])["containers"]
     assert container["command"][:3] == ["kvctl", "standby", "follow"]
     assert container["command"][5:] == ["--and-archive"]
+    (node,) = pod_of(objects["StatefulSet/kvstore"])["containers"]
+    assert {"name": "KVSTORE_INITIAL_ROLE", "value": "standby"} in node["env"]
 
 
 def test_the_packaged_chart_has_the_rules_and_dashboards_of_deploy(tmp_path):

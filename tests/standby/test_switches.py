@@ -6,15 +6,18 @@ import time
 import urllib.error
 import urllib.request
 from pathlib import Path
+from unittest.mock import ANY
 
 import pytest
 
+from kvstore.admin.sites import SiteAdmin
 from kvstore.base.errors import KVError, Unavailable
 from kvstore.client import SyncClient
 from kvstore.recipes import Lock
-from kvstore.testing.polling import eventually
+from kvstore.testing.polling import eventually, until
 from tests.archive.follower_process import ROOT, contents
 from tests.archive.s3_server import imitate, s3_server, s3_url  # noqa: F401
+from tests.cli.conftest import Kvctl
 from tests.standby.sites import end, site  # noqa: F401
 
 pytestmark = pytest.mark.slow
@@ -166,6 +169,41 @@ def test_a_restored_cluster_is_promoted_only_with_the_newest_cuts(site, is_demot
     late("restore", "arc")
     late.promote()
     assert late.contents()["default"][b"key"][0] == b"2"
+
+
+def test_a_cluster_that_is_founded_as_a_standby_takes_no_write_before_its_promotion(site, monkeypatch):  # noqa: F811
+    old = site("a", etcd_listen=("127.0.0.1:0",))
+    old("put", "key", "1")
+    may_record, record = threading.Event(), SiteAdmin.record_initial_role
+
+    async def record_late(self):
+        await until(may_record.is_set)
+        await record(self)
+
+    monkeypatch.setattr(SiteAdmin, "record_initial_role", record_late)
+    new = site("b", nodes=3, initial_role="standby", etcd_listen=("127.0.0.1:0",))
+    new("tokens", "create", "own", "--role", "monitor")  # a later policy, which the founders learn
+    for endpoint in new.cluster.endpoints:
+        assert "standby" in Kvctl(endpoint)("put", "key", "2", "--timeout", "1", exit_code=1).stderr
+    new.standby_follow()
+    may_record.set()
+    new.await_cuts(old.cut())
+    assert [row["name"] for row in new.json("tokens", "list")] == ["own"]
+    old.demote()
+    assert new.promote()["complete"]
+    assert new.contents() == {"default": {b"key": (b"1", ANY, ANY, 1)}, "etcd": {}}
+
+
+def test_the_initial_role_does_not_change_a_cluster_that_exists(site):  # noqa: F811
+    old = site("a")
+    old.cluster._cluster._settings["initial_role"] = "standby"
+    old.cluster.stop("n1")
+    old.cluster.start("n1")
+    old.cluster.add("n2")
+    old.cluster.wait_ready()
+    assert {node.config.initial_role for node in old.cluster.nodes.values()} == {"standby"}
+    for endpoint in old.cluster.endpoints:
+        Kvctl(endpoint)("put", "key", "1")
 
 
 def test_clients_that_list_both_sites_reach_the_active_one(site):  # noqa: F811

@@ -103,6 +103,7 @@ def derived_settings(bundle: Bundle, host: Host) -> dict[str, Any]:
         "labels": ",".join(f"{name}={value}" for name, value in {"host": host.name, **host.labels}.items()),
         MEMBERS: ",".join(f"{one.name}={one.at(one.port)}" for one in bundle.hosts),
         **({"etcd-listen": listen(host, ETCD_PORT)} if bundle.etcd else {}),
+        **({"initial-role": "standby"} if bundle.archive and bundle.archive.standby else {}),
         **{setting: str(ETC / name) for setting, name in FILES.items()},
     }
 

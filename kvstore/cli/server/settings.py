@@ -227,6 +227,8 @@ SETTINGS = (
             "on all nodes, and is reloaded on SIGHUP."),
     Setting("initial-credentials", "initial_credentials", lambda raw: read_credentials(_path(raw)), "FILE",
             "Credentials to create when this node founds a cluster, in the format of GET /v1/policy."),
+    Setting("initial-role", "initial_role", _choice("active", "standby"), "active|standby",
+            "The role of a cluster that this node founds. A standby refuses clients until it is promoted. [active]"),
     Setting("auth-mode", "auth_mode", _auth_mode, "accept|require",
             "With accept, callers without credentials keep full access; use it only during a rollout. [require]"),
     Setting("audit-log", "audit_log", _path, "FILE",

@@ -125,6 +125,7 @@ spec:
             - {name: KVSTORE_TLS_KEY, value: {{ $tls }}/{{ $pair }}.key}
             {{- $defaults := dict "log-format" "json" "start-timeout-ms" 600000 }}
             {{- with include "kvstore.memory" . }}{{ $_ := set $defaults "memory" . }}{{ end }}
+            {{- if .Values.archive.standby }}{{ $_ := set $defaults "initial-role" "standby" }}{{ end }}
             {{- range $key, $value := mergeOverwrite $defaults .Values.settings }}
             {{- /* toJson, because Helm would print a large number with an exponent. */}}
             - {name: KVSTORE_{{ $key | upper | replace "-" "_" }}, value: {{ ternary $value (toJson $value) (kindIs "string" $value) | quote }}}
