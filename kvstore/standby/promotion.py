@@ -115,7 +115,7 @@ class Promotion:
             family_of, self._lineage
         )
         if ledger.role != "standby" and not is_descendant:
-            hint = "run kvctl standby follow first, or pass --force to give those writes up"
+            hint = "try again once kvctl standby follow has made it a standby, or pass --force to give those writes up"
             self._unless_forced(f"this cluster lacks the writes of cluster {owner}, which owns the archive", hint)
         if not (source.manifest.released or self._force) and await is_followed(
             source.archive, source.manifest, self._link.blocking, await ledger.time_ms()
