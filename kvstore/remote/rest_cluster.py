@@ -20,6 +20,10 @@ from kvstore.remote.rest import Rest
 from kvstore.remote.shard_reader import ShardReader, as_kv_errors
 
 
+def descent_of(answer: documents.Ancestors) -> Descent:
+    return Descent(answer["clusters"], {one["cluster"]: one["began_ms"] for one in answer.get("origins", ())})
+
+
 class RestCluster(ShardReader):
     """Each KVError has the CommandFailed behind it as its cause."""
 
@@ -50,7 +54,7 @@ class RestCluster(ShardReader):
                 answer = await self._rest.get("/v1/ancestors", documents.Ancestors)
         except NotFound:  # before 0.5
             return Descent()
-        return Descent(answer["clusters"], {one["cluster"]: one["began_ms"] for one in answer.get("origins", ())})
+        return descent_of(answer)
 
     def _note_time(self, time_ms: int | None) -> None:
         if time_ms is not None:

@@ -25,6 +25,7 @@ from kvstore.archive.ownership import is_after_copy
 from kvstore.archive.view import ArchiveView
 from kvstore.backup.frames import BackupDamaged
 from kvstore.backup.store import AlreadyExists, StoreError
+from kvstore.base import documents
 from kvstore.base.ids import family_of
 from kvstore.base.revision_floor import floor_above
 from kvstore.base.site import AppliedCut
@@ -32,7 +33,7 @@ from kvstore.operations.mirror import StartTimers
 from kvstore.remote.archive_reports import location_of
 from kvstore.remote.failure import CommandFailed
 from kvstore.remote.reporting import note, warn
-from kvstore.remote.rest_cluster import RestCluster
+from kvstore.remote.rest_cluster import descent_of
 from kvstore.restore.source import note_restoring
 from kvstore.standby.applier import BUSY_REPORT_SECONDS, Applier, Link
 from kvstore.standby.ledger import patiently
@@ -94,7 +95,7 @@ class Promotion:
         if (following := ledger.following) is not None:
             self._lineage, prefer = [following.source] if following.source else [], following.archive
         else:
-            self._descent = await patiently(RestCluster(ledger.rest).descent)
+            self._descent = descent_of(await ledger.get("/v1/ancestors", documents.Ancestors))
             self._lineage, prefer = [ledger.cluster, *self._descent.ancestors], ledger.cluster
         try:
             source = await link.source(*self._lineage, prefer=prefer)
