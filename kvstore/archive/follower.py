@@ -169,10 +169,10 @@ class Follower:
         if survey.role not in options.roles:
             raise Inactive(f"the cluster {CONDITIONS.get(survey.role, 'is not active')}, so it stores no cuts")
         self._cluster_id, self._version = survey.cluster, ClusterVersion(survey.version)
-        now_ms = cluster.time_ms() or self._clock.wall_ms()
         choice = await choose_history(
-            cluster, survey.cluster, self._location, self._blocking, now_ms=now_ms, adopt=options.adopt, guest=guest
+            cluster, survey.cluster, self._location, self._blocking, adopt=options.adopt, guest=guest
         )
+        now_ms = cluster.time_ms() or self._clock.wall_ms()
         claim, shared = self._enter(choice.history, guest=guest)
         closed: ClusterManifest | None = None
         while True:

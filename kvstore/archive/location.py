@@ -6,6 +6,7 @@ import asyncio
 import logging
 from dataclasses import replace
 from functools import partial
+from typing import NamedTuple
 
 from kvstore.archive import cuts
 from kvstore.archive.catalog import Archive, NoArchive
@@ -23,8 +24,18 @@ logger = logging.getLogger(__name__)
 SILENCE_MS_MAX = 120_000  # without a write for this long, or for its usual lag, a follower is taken to have stopped
 
 
+class Silence(NamedTuple):
+    """A history's last write has had this time for so long, by the clock of whoever has watched it."""
+
+    written_ms: int
+    duration_ms: int
+
+
+_UNSEEN = Silence(0, 0)
+
+
 async def choose_history(
-    cluster: Cluster, cluster_id: str, store: Store, blocking: Blocking, *, now_ms: int, adopt: bool, guest: bool
+    cluster: Cluster, cluster_id: str, store: Store, blocking: Blocking, *, adopt: bool, guest: bool
 ) -> Choice:
     """The history to continue, an empty one, or a closed one whose successor is empty. Raises Refused."""
     histories, unreadable = await blocking(partial(read_histories, store))
@@ -33,9 +44,7 @@ async def choose_history(
             raise next(iter(unreadable.values()))
         if others := await blocking(store.list):
             if await blocking(partial(has_files, store)):  # another follower has just begun
-                return await choose_history(
-                    cluster, cluster_id, store, blocking, now_ms=now_ms, adopt=adopt, guest=guest
-                )
+                return await choose_history(cluster, cluster_id, store, blocking, adopt=adopt, guest=guest)
             raise NotAnArchive(f"the location is not empty, and holds no archive: it has {others[0]!r}")
         return Choice(FIRST)
     if (own := own_history(histories, cluster_id)) is not None:  # this needs no meta leader
@@ -51,7 +60,7 @@ async def choose_history(
             histories[name] = replace(history, written_ms=await blocking(archives[name].latest_ms))
     while (choice := choose(histories, claimant)).takes_from:
         history = histories[choice.history]
-        if not await is_followed(archives[choice.history], history.newest, blocking, now_ms):
+        if not await is_followed(archives[choice.history], history.newest, blocking):
             break
         histories[choice.history] = replace(history, is_followed=True)
     if choice.problem:
@@ -74,12 +83,15 @@ def read_histories(store: Store) -> tuple[dict[str, History], dict[str, Exceptio
     return {name: found[name] for name in order}, unreadable
 
 
-async def is_followed(archive: Archive, newest: ClusterManifest, blocking: Blocking, now_ms: int) -> bool:
-    """Whether a follower is writing to the history. If the last write is recent, this waits for another."""
+async def is_followed(archive: Archive, newest: ClusterManifest, blocking: Blocking, seen: Silence = _UNSEEN) -> bool:
+    """Whether a follower is writing to the history. This waits for a write, for as long as `seen` leaves in doubt.
+
+    Invariant: one clock measures a silence. A write's own time is another site's, so it does not tell its age.
+    """
     archive.id = newest.archive
     before_ms = await blocking(archive.latest_ms)
-    silence_ms = min(SILENCE_MS_MAX, newest.usual_lag_ms)
-    if (wait_ms := min(silence_ms, before_ms + silence_ms - now_ms)) <= 0:
+    silent_ms = max(0, seen.duration_ms) if before_ms == seen.written_ms else 0
+    if (wait_ms := min(SILENCE_MS_MAX, newest.usual_lag_ms) - silent_ms) <= 0:
         return False
     logger.info("waiting %.0f s to see whether cluster %s is still being archived", wait_ms / 1_000, newest.cluster)
     await asyncio.sleep(wait_ms / 1_000)

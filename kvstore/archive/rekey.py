@@ -21,11 +21,11 @@ from kvstore.backup.store import Backend, EncryptedStore, EncryptedUpload, write
 _UNREADABLE = (NoArchive, BackupDamaged, KeyMismatch, FileNotFoundError)  # the conversion or the cut reports these
 
 
-async def has_outdated_follower(backend: Backend, keys: Keys, blocking: Blocking, now_ms: int) -> bool:
+async def has_outdated_follower(backend: Backend, keys: Keys, blocking: Blocking) -> bool:
     """Whether a running follower lacks the first key. It could not go on once its files had that key."""
     for archive, newest, key in await blocking(partial(_followers_keys, backend, keys)):
         with suppress(*_UNREADABLE):
-            if key != keys.ids[0] and await is_followed(archive, newest, blocking, now_ms):
+            if key != keys.ids[0] and await is_followed(archive, newest, blocking):
                 return True
     return False
 

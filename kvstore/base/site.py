@@ -86,6 +86,7 @@ class Following(_Document, frozen=True, kw_only=True):
     `source` is the cluster whose data the standby has, and `manifest` numbers the newest of `archive` that it has seen.
     `applying` is the `fence` of the attempt in progress, or 0.
     `kept` names the standby's own credentials. `current_ms` says when each keyspace last equalled the source's.
+    `written_ms` is the time of the archive's last write; `heard_ms` when that was first seen, by the standby's clock.
     """
 
     applier: _Id
@@ -98,6 +99,8 @@ class Following(_Document, frozen=True, kw_only=True):
     problem: Printable = ""
     kept: Annotated[tuple[Name, ...], Meta(max_length=20_000)] = ()
     current_ms: Annotated[dict[str, UnixMs], Meta(max_length=2_000)] = {}
+    written_ms: UnixMs = 0
+    heard_ms: UnixMs = 0
 
     def __post_init__(self) -> None:
         for name in self.kept:

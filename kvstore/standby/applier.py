@@ -147,7 +147,10 @@ class Applier:
         problems: list[str] = []
         async with self.reporting():
             with _noting(problems, self._link.url):
-                await self._follow(await self.source(), problems)
+                await self._follow(source := await self.source(), problems)
+                await self._note_last_write(source)
+        if problems:  # the owner's follower may be failing for the same reason, which is no silence
+            self._report = replace(self._report, written_ms=0)
         self._report = replace(self._report, problem=ascii(problems[0])[1:-1][:PROBLEM_CHARS_MAX] if problems else "")
         if self._report != self._ledger.following or self._now() >= self._reported_at + REPORT_SECONDS:
             await self._send()
@@ -218,6 +221,14 @@ class Applier:
                 )
         if not problems:
             await self._configure(manifest)
+
+    async def _note_last_write(self, source: Source) -> None:
+        """So that a promotion need not wait again through a silence that has already passed."""
+        idle_ms = source.idle.time_ms if source.idle else 0
+        written_ms = max(source.manifest.time_ms, idle_ms, *self._report.current_ms.values())
+        if written_ms != self._report.written_ms:
+            heard_ms = await self._ledger.time_ms()
+            self._report = replace(self._report, written_ms=written_ms, heard_ms=heard_ms)
 
     def _cut_of(self, name: str) -> AppliedCut | None:
         return self._ledger.cuts.get(self._keyspaces[name]["number"]) if name in self._keyspaces else None

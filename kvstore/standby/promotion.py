@@ -20,7 +20,7 @@ from functools import partial
 from kvstore.archive.catalog import NotRestorable
 from kvstore.archive.claim import Claim
 from kvstore.archive.cluster import Descent
-from kvstore.archive.location import is_followed
+from kvstore.archive.location import Silence, is_followed
 from kvstore.archive.ownership import is_after_copy
 from kvstore.archive.view import ArchiveView
 from kvstore.backup.frames import BackupDamaged
@@ -118,9 +118,7 @@ class Promotion:
         if ledger.role != "standby" and not is_descendant:
             hint = "try again once kvctl standby follow has made it a standby, or pass --force to give those writes up"
             self._unless_forced(f"this cluster lacks the writes of cluster {owner}, which owns the archive", hint)
-        if not (source.manifest.released or self._force) and await is_followed(
-            source.archive, source.manifest, self._link.blocking, await ledger.time_ms()
-        ):
+        if not (source.manifest.released or self._force) and await self._is_owner_alive(source):
             raise _still_archiving(owner)
         if ledger.role != "standby" and is_descendant:
             cut_ms = max((time_ms for _, time_ms in (await self._archived()).values()), default=0)
@@ -129,6 +127,12 @@ class Promotion:
                     f"this cluster lacks the cuts that cluster {owner} has stored since this copy of it was begun",
                     "restore the archive into a new cluster, or pass --force to give their writes up",
                 )
+
+    async def _is_owner_alive(self, source: Source) -> bool:
+        seen, following = Silence(0, 0), self._ledger.following
+        if following and following.archive == source.archive.id:
+            seen = Silence(following.written_ms, await self._ledger.time_ms() - following.heard_ms)
+        return await is_followed(source.archive, source.manifest, self._link.blocking, seen)
 
     async def _mark(self) -> None:
         if (source := self._source) is None:

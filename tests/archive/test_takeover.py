@@ -114,3 +114,16 @@ async def test_two_clusters_at_one_location_both_say_so_until_one_stops(interval
                 assert (first.standing().shared_with, second.standing().shared_with) == ("other", "main")
         await asyncio.sleep(170)
         assert first.standing().shared_with == ""
+
+
+@pytest.mark.parametrize("ahead", [70, DAY])
+@in_virtual_time
+async def test_a_clock_that_is_ahead_does_not_make_a_live_owner_silent(ahead):
+    world = World()
+    async with running(world.follower()):
+        await asyncio.sleep(100)
+        copy = beside(world, "copy", restored_from=["first"])
+        copy.skew_ms = ahead * 1_000
+        copy.cluster.began_ms = {"first": copy.wall_ms()}
+        with pytest.raises(OwnerSeen, match="is still being archived"):
+            await copy.started()

@@ -10,6 +10,7 @@ from unittest.mock import ANY
 
 import pytest
 
+from kvstore.admin.archives import ArchiveAdmin
 from kvstore.admin.sites import SiteAdmin
 from kvstore.base.errors import KVError, Unavailable
 from kvstore.client import SyncClient
@@ -258,3 +259,19 @@ def test_a_switch_through_an_encrypted_bucket(site, s3_url, monkeypatch, trait):
     assert "WRONG_KEY" in new.refusal("promote", "--force", "--encryption-key-file", "wrong")
     assert new.promote()["complete"]
     assert new("get", "key").stdout.strip() == "2"
+
+
+def test_a_promotion_measures_the_silence_by_the_standbys_clock_alone(site, monkeypatch):  # noqa: F811
+    old, new = site("a"), site("b")
+    cuts, follower = old.cut(), old.archive_follow()
+    eventually(lambda: "following" in Path("a.log").read_text())
+    clock = ArchiveAdmin.time_ms
+    monkeypatch.setattr(
+        ArchiveAdmin, "time_ms", lambda self: clock(self) + 100_000 * (self is new.cluster.nodes["n1"].admin.archives)
+    )
+    new.standby_follow()
+    new.await_cuts(cuts)
+    assert "still being archived" in new.refusal("promote")
+    end(follower)
+    eventually(lambda: time.time() + 100 - new.status()["following"]["heard_ms"] / 1_000 > 5)
+    assert "to see whether" not in new("standby", "promote", "arc").stderr  # the applier has seen enough

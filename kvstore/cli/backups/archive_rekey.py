@@ -7,7 +7,6 @@ Invariant: the old keys are called unnecessary only after the whole archive was 
 from __future__ import annotations
 
 import functools
-import time
 
 import click
 
@@ -72,7 +71,7 @@ async def _convert_all(backend: Backend, url: str, keys: Keys) -> tuple[int, int
     names = await in_daemon_thread(backend.list)
     if not names:
         raise CommandFailed("INVALID", f"{url} holds no archive")
-    if await has_outdated_follower(backend, keys, in_daemon_thread, time.time_ns() // 1_000_000):
+    if await has_outdated_follower(backend, keys, in_daemon_thread):
         raise _outdated_follower()
     problems: list[KeyMismatch | BackupDamaged] = []
     is_archive = any(map(is_of_a_history, names))
