@@ -4,6 +4,7 @@ Of one cluster's followers, the one that started last continues. It says so in a
 seeing it. Until then both may write, which is safe: every manifest is created only if absent.
 
 Invariant: the times in a history never go back. When the clock is set far back, a successor takes the history's place.
+Invariant: a successor keeps the former owners and the marks of the history that it replaces.
 """
 
 from __future__ import annotations
@@ -45,8 +46,11 @@ class Claim:
     Methods block, and raise the store's errors.
     """
 
-    def __init__(self, archive: Archive, rng: random.Random, *, guest: bool) -> None:
+    def __init__(
+        self, archive: Archive, rng: random.Random, *, guest: bool, closed: ClusterManifest | None = None
+    ) -> None:
         self._archive = archive
+        self._closed = closed  # the last manifest of the history that this one succeeds
         self._rng = rng
         self._random = rng.randbytes(8).hex()
         self._id: str | None = None  # begins with the time of its first manifest, so later followers have greater ids
@@ -64,12 +68,13 @@ class Claim:
     def append(self, time_ms: int, fields: dict[str, Any]) -> ClusterManifest:
         """Raises AlreadyExists."""
         newest, archive = self.manifest, self._archive
-        if newest is not None and fields["format"] >= cuts.LINEAGE_FORMAT:
-            earlier = [one for one in newest.clusters if one != fields["cluster"]]
+        before = newest or self._closed
+        if before is not None and fields["format"] >= cuts.LINEAGE_FORMAT:
+            earlier = [one for one in before.clusters if one != fields["cluster"]]
             fields = {**fields, "earlier": tuple(earlier[-EARLIER_MAX:])}
         if newest is not None and newest.successor:  # a rival has just closed it
             fields = {**fields, "format": max(newest.format, fields["format"]), "successor": newest.successor}
-        fields = {"replaced": newest.replaced if newest else {}, **fields}
+        fields = {"replaced": before.replaced if before else {}, **fields}
         if fields["replaced"] or fields.get("released"):
             fields["format"] = cuts.SITES_FORMAT
         stays = self.guest and newest is not None and newest.cluster == fields["cluster"]
@@ -101,13 +106,15 @@ class Claim:
         released = {head.keyspace.series: (head.number, head.checksum) for head in heads}
         return self._amend(self._archive.latest_ms() + 1, released=released)
 
-    def take_over(self, cluster: str, now_ms: int) -> ClusterManifest:
-        """Mark a promotion. Raises AlreadyExists."""
+    def take_over(self, cluster: str, now_ms: int) -> int:
+        """Mark a promotion. Returns the mark's time, which follows those of earlier marks. Raises AlreadyExists."""
         assert self.manifest is not None
         time_ms = max(now_ms, self._archive.latest_ms() + 1)
-        marked = {**self.manifest.replaced, self.manifest.cluster: time_ms}
+        marked_ms = max([time_ms, *(at_ms + 1 for at_ms in self.manifest.replaced.values())])
+        marked = {**self.manifest.replaced, self.manifest.cluster: marked_ms}
         others = [(one, at_ms) for one, at_ms in marked.items() if family_of(one) != family_of(cluster)]
-        return self._amend(time_ms, cluster=cluster, replaced=dict(others[-EARLIER_MAX:]), released={})
+        self._amend(time_ms, cluster=cluster, replaced=dict(others[-EARLIER_MAX:]), released={})
+        return marked_ms
 
     def _amend(self, time_ms: int, **changes: Any) -> ClusterManifest:
         assert self.manifest is not None

@@ -182,7 +182,7 @@ class Follower:
             if newest is not None and newest.successor:
                 logger.warning("the cluster's clock was set back, so cuts continue in history %s", newest.successor)
                 closed = newest
-                claim, shared = self._enter(newest.successor, guest=guest)
+                claim, shared = self._enter(newest.successor, guest=guest, closed=closed)
                 continue
             idle, heads = (
                 await self._blocking(lambda: (self._archive.idle_record(), self._archive.heads()))
@@ -229,11 +229,11 @@ class Follower:
         self._adopt(survey)
         self.is_started, self._present_at = True, self._loop.time()
 
-    def _enter(self, history: str, *, guest: bool) -> tuple[Claim, Shared]:
+    def _enter(self, history: str, *, guest: bool, closed: ClusterManifest | None = None) -> tuple[Claim, Shared]:
         store, self._neighbours = history_at(self._location, history), Neighbours(self._location, history)
         cluster, blocking, rate = self._cluster, self._blocking, self._options.bytes_per_second
         self._archive = archive = Archive(store)
-        self._claim = claim = Claim(archive, self._rng, guest=guest)
+        self._claim = claim = Claim(archive, self._rng, guest=guest, closed=closed)
         fetcher = Fetcher(cluster, store, blocking, bytes_per_second=rate)
         self._shared = Shared(cluster, archive, fetcher, blocking, self._clock, self._progress, claim.require_present)
         return claim, self._shared

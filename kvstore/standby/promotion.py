@@ -147,7 +147,7 @@ class Promotion:
                 if not (self._force or is_own or self._is_as_checked(source, newest.checksum)):
                     raise _still_archiving(newest.cluster)
                 with suppress(AlreadyExists):
-                    return claim.take_over(self._ledger.cluster, now_ms).time_ms
+                    return claim.take_over(self._ledger.cluster, now_ms)
             raise StoreError("another process keeps writing to the archive")
 
         try:
@@ -253,7 +253,8 @@ class Promotion:
             for name in seen[0]
         }
         self._outcome.revisions = await visit_shards(ledger, self._link.session, steps)
-        await self._record_origin(max(now_ms, self._marked_ms))
+        current_ms = ledger.following.current_ms.values() if ledger.following else ()
+        await self._record_origin(self._marked_ms or max([now_ms, *current_ms]))
         await ledger.change(role="promoting")
 
     def _clock_ms(self, name: str) -> int:

@@ -9,9 +9,9 @@ import pytest
 from kvstore.archive import claim, retention
 from kvstore.archive.catalog import Archive
 from kvstore.archive.histories import histories_in
-from kvstore.archive.ownership import Refused
+from kvstore.archive.ownership import Refused, Replaced
 from kvstore.backup.store import StoreError
-from tests.archive.model_cluster import World, failing, in_virtual_time, running
+from tests.archive.model_cluster import World, beside, failing, in_virtual_time, running
 
 MINUTE_MS = 60_000
 DAY = 86_400
@@ -147,3 +147,23 @@ async def test_the_time_of_a_cut_on_request_never_restores_later_writes(world, s
         await asyncio.sleep(10)
     enter(world, list(histories_in(world.store))[-1])
     assert (world.contents(guest.caught_up_ms)["a"], world.contents()["a"]) == ("before", "after")
+
+
+@in_virtual_time
+async def test_a_successor_keeps_the_former_owners_and_their_marks(world):
+    def promote(history, cluster, now_ms):
+        taking = claim.Claim(Archive(histories_in(world.store)[history]), random.Random(1), guest=True)
+        taking.read()
+        return taking.take_over(cluster, now_ms)
+
+    await world.started()
+    new = beside(world, "new", restored_from=["first"])
+    new.skew_ms, new.cluster.time_ms = -DAY_MS, new.wall_ms
+    new.cluster.began_ms = {"first": promote("main", "new", new.wall_ms())}
+    await new.started()
+    enter(world, "new")
+    successor, world.files = world.archive.cluster_at(), world.store
+    assert (successor.clusters, successor.replaced) == (("first", "new"), new.cluster.began_ms)
+    promote("new", "first", new.wall_ms())  # by a clock that is behind the first mark
+    with pytest.raises(Replaced):
+        await new.started()
