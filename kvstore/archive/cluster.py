@@ -26,6 +26,11 @@ class Survey:
 class Descent:
     ancestors: Sequence[str] = ()  # the clusters that this one was restored from
     began_ms: Mapping[str, int] = field(default_factory=dict)  # see `meta.archives.Origin`
+    is_promoted: bool = False  # the latest of those is a promotion
+
+    @property
+    def latest_ms(self) -> int:
+        return max(self.began_ms.values(), default=0)
 
 
 class Cluster(Protocol):

@@ -179,6 +179,10 @@ class Follower:
             newest = await self._blocking(claim.read)
             if newest is not None and newest.cluster not in (survey.cluster, choice.takes_from):
                 return await self.start(guest=guest)  # a third cluster has got the history since it was chosen
+            if newest is not None and choice.marks and newest.cluster == choice.takes_from:
+                with suppress(AlreadyExists):
+                    await self._blocking(partial(claim.take_over, survey.cluster, now_ms))
+                return await self.start(guest=guest)
             if newest is not None and newest.successor:
                 logger.warning("the cluster's clock was set back, so cuts continue in history %s", newest.successor)
                 closed = newest

@@ -9,10 +9,12 @@ Invariant: a history only moves forward. A former owner starts a separate one, s
 Invariant: only a follower or a promotion moves a history to another cluster. A single cut, as from a copy's cron job,
            never does.
 Invariant: only a promotion makes another cluster refuse its clients, and only until that is itself promoted.
+Invariant: a history that moves to a promoted cluster is marked, even if the promotion itself could not reach it.
 """
 
 from __future__ import annotations
 
+import math
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from typing import NamedTuple
@@ -75,6 +77,7 @@ class Choice(NamedTuple):
     history: str
     takes_from: str = ""  # the cluster that owns it until now
     problem: str = ""  # why a separate history begins
+    marks: bool = False  # that cluster must refuse its clients
 
 
 def is_related(newest: ClusterManifest, cluster: str, ancestors: Sequence[str]) -> bool:
@@ -83,8 +86,13 @@ def is_related(newest: ClusterManifest, cluster: str, ancestors: Sequence[str]) 
 
 def is_replaced(newest: ClusterManifest, cluster: str, descent: Descent) -> bool:
     """A cluster's own promotion, restore or recovery outranks an earlier mark."""
-    began_ms = max(descent.began_ms.values(), default=0)
-    return any(family_of(one) == family_of(cluster) and at_ms > began_ms for one, at_ms in newest.replaced.items())
+    marks = newest.replaced.items()
+    return any(family_of(one) == family_of(cluster) and at_ms > descent.latest_ms for one, at_ms in marks)
+
+
+def is_former_owner(newest: ClusterManifest, cluster: str, descent: Descent) -> bool:
+    """One that has outranked its mark is a descendant again."""
+    return cluster in newest.earlier and newest.replaced.get(cluster, math.inf) > descent.latest_ms
 
 
 def own_history(histories: Mapping[str, History], cluster: str) -> str | None:
@@ -106,11 +114,11 @@ def choose(histories: Mapping[str, History], claimant: Claimant) -> Choice:
             continue
         if claimant.guest:
             raise NotContinued(f"it belongs to cluster {newest.cluster}, and this is cluster {cluster}")
-        if cluster in newest.earlier:
+        if is_former_owner(newest, cluster, claimant.descent):
             problem = f"cluster {newest.cluster} has taken over from cluster {cluster}"
             return Choice(adopted_id(cluster, histories), problem=problem)
         if not (sign := _sign_of_owner(history, claimant.descent)):
-            return Choice(name, takes_from=newest.cluster)
+            return Choice(name, takes_from=newest.cluster, marks=claimant.descent.is_promoted)
         refusal = OwnerSeen(f"cluster {newest.cluster} {sign}, and this is cluster {cluster}")
     if not claimant.adopt:
         raise refusal

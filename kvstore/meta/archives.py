@@ -65,7 +65,7 @@ class ArchiveReport(msgspec.Struct, frozen=True, omit_defaults=True, forbid_unkn
 
 
 class Origin(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """The latest restore of a cluster's data, or the recovery that gave this cluster its id.
+    """The latest restore of a cluster's data or promotion in its place, or the recovery that gave this cluster its id.
 
     `began_ms` is its Unix time. `applied` has what it has written besides keys, from the manifest `source`.
     """
@@ -74,6 +74,7 @@ class Origin(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     began_ms: UnixMs
     source: Annotated[str, Meta(max_length=64)] = ""
     applied: Annotated[list[documents.RestoredPart], Meta(max_length=3)] = []
+    promoted: bool = False
 
 
 class RestoredFrom(msgspec.Struct, frozen=True, omit_defaults=True, forbid_unknown_fields=True):

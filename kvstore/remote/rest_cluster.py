@@ -21,7 +21,9 @@ from kvstore.remote.shard_reader import ShardReader, as_kv_errors
 
 
 def descent_of(answer: documents.Ancestors) -> Descent:
-    return Descent(answer["clusters"], {one["cluster"]: one["began_ms"] for one in answer.get("origins", ())})
+    origins = answer.get("origins", [])  # oldest first
+    began_ms = {one["cluster"]: one["began_ms"] for one in origins}
+    return Descent(answer["clusters"], began_ms, bool(origins) and origins[-1]["promoted"])
 
 
 class RestCluster(ShardReader):

@@ -26,7 +26,9 @@ class RestoreOrigin:
     async def begin(self, *, is_resumed: bool) -> None:
         """Raises CommandFailed."""
         source, cluster = self._source, self._clusters[0]
-        origin = ClusterOrigin(cluster=cluster, began_ms=source.began_ms, source=source.checksum, applied=[])
+        origin = ClusterOrigin(
+            cluster=cluster, began_ms=source.began_ms, source=source.checksum, applied=[], promoted=False
+        )
         for old in (await self._rest.get("/v1/ancestors", documents.Ancestors)).get("origins", ()):
             if old["cluster"] == cluster and is_resumed:
                 origin["began_ms"] = old["began_ms"]

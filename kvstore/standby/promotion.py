@@ -5,7 +5,7 @@ the shards, and admit clients. Only the cuts depend on the size of the data. The
 
 Invariant: even with `force`, every keyspace of a standby is exactly one cut.
 Invariant: without `force`, the owner is demoted or silent, and the cluster lacks no cut that is known to exist,
-           unless its restore has chosen an earlier one.
+           in any related history, unless its restore has chosen an earlier one.
 Invariant: no client is admitted before every shard's revision is above any that another site can have issued.
 """
 
@@ -21,7 +21,7 @@ from kvstore.archive.catalog import NotRestorable
 from kvstore.archive.claim import Claim
 from kvstore.archive.cluster import Descent
 from kvstore.archive.location import Silence, is_followed
-from kvstore.archive.ownership import is_after_copy
+from kvstore.archive.ownership import is_after_copy, is_former_owner
 from kvstore.archive.view import ArchiveView
 from kvstore.backup.frames import BackupDamaged
 from kvstore.backup.store import AlreadyExists, StoreError
@@ -75,6 +75,7 @@ class Promotion:
             await self._read_archive()
             if self._source and (ledger.role, self._source.manifest.cluster) == ("active", ledger.cluster):
                 return Outcome(was_active=True)
+            await self._check_branches()
             await self._check_owner()
             await (self._leave_standby() if ledger.role == "standby" else self._seal())
         await announce_role(ledger, self._link.session)
@@ -108,13 +109,19 @@ class Promotion:
                 f"cannot read the archive, so it is not marked and no other site is fenced: {error}", hint
             )
 
+    async def _check_branches(self) -> None:
+        if self._source and (later := await self._link.blocking(partial(self._source.later_branch, self._written_ms))):
+            self._unless_forced(
+                f"another cluster has continued this one's data in history {later}, which has later cuts",
+                f"run kvctl standby follow --history {later} here first, or pass --force to give their writes up",
+            )
+
     async def _check_owner(self) -> None:
         ledger, source = self._ledger, self._source
         if source is None or (owner := source.manifest.cluster) == ledger.cluster:
             return
-        is_descendant = ledger.cluster not in source.manifest.earlier and family_of(owner) in map(
-            family_of, self._lineage
-        )
+        is_former = is_former_owner(source.manifest, ledger.cluster, self._descent)
+        is_descendant = not is_former and family_of(owner) in map(family_of, self._lineage)
         if ledger.role != "standby" and not is_descendant:
             hint = "try again once kvctl standby follow has made it a standby, or pass --force to give those writes up"
             self._unless_forced(f"this cluster lacks the writes of cluster {owner}, which owns the archive", hint)
@@ -271,10 +278,12 @@ class Promotion:
         return {}
 
     async def _record_origin(self, began_ms: int) -> None:
-        """From now on, only a later promotion fences the cluster, and its follower may continue an unmarked archive."""
+        """From now on, only a later promotion fences the cluster, and its follower may mark the archive."""
         ledger, origin = self._ledger, self._lineage[0] if self._lineage else self._ledger.cluster
         clusters = sorted({cut.cluster for cut in self._outcome.cuts.values()} - {ledger.cluster})
-        origins = [{"cluster": one, "began_ms": began_ms} for one in dict.fromkeys([origin, *clusters])]
+        origins = [
+            {"cluster": one, "began_ms": began_ms, "promoted": True} for one in dict.fromkeys([origin, *clusters])
+        ]
         await patiently(
             partial(ledger.rest.change, "POST", "/v1/ancestors", {"clusters": clusters, "origins": origins})
         )

@@ -7,7 +7,7 @@ Invariant: a standby never goes back to an earlier cut of a series, as an older 
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from typing import NamedTuple
 
@@ -39,6 +39,7 @@ class Source:
     archive: Archive
     manifest: ClusterManifest
     idle: IdleRecord | None
+    branches: Mapping[str, Archive]  # the other histories that one of its clusters has written to, by id
 
     @classmethod
     def open(cls, location: Store, history: str | None, lineage: Sequence[str], *, prefer: str = "") -> Source:
@@ -62,7 +63,16 @@ class Source:
         archive = Archive(history_at(location, names[0]))
         manifest = archive.cluster_at()  # an older one is no substitute: it may have a revoked credential
         archive.id = manifest.archive
-        return cls(archive, manifest, archive.idle_record())
+        branches = {
+            name: Archive(history_at(location, name))
+            for name, one in found.items()
+            if name != names[0] and is_related(one, manifest.cluster, manifest.earlier)
+        }
+        return cls(archive, manifest, archive.idle_record(), branches)
+
+    def later_branch(self, written_ms: int) -> str:
+        """The id of one that was written after that time, if there is any."""
+        return next((name for name, one in self.branches.items() if one.latest_ms() > written_ms), "")
 
     def require_whole_cluster(self) -> None:
         """Raises CommandFailed."""

@@ -225,7 +225,7 @@ class FakeArchives:
         pass
 
     async def ancestors(self) -> dict[str, Any]:
-        origin = {"cluster": "decade", "began_ms": 1, "source": "5a", "applied": ["limits"]}
+        origin = {"cluster": "decade", "began_ms": 1, "source": "5a", "applied": ["limits"], "promoted": False}
         return {"clusters": ["decade"], "origins": [origin]}
 
     async def note_restore(self, restored: Any) -> None:

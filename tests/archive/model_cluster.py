@@ -58,6 +58,7 @@ class ModelCluster:
         self.keyspaces = {}
         self.settings = {}
         self.survey_error = None
+        self.is_promoted = False
         self.hidden = set()
         self.takes = self.reads = self.streams = self.streams_max = 0
         self._numbers = itertools.count(1)
@@ -91,7 +92,7 @@ class ModelCluster:
         )
 
     async def descent(self):
-        return Descent(self.restored_from, self.began_ms)
+        return Descent(self.restored_from, self.began_ms, self.is_promoted)
 
     def time_ms(self):
         return None

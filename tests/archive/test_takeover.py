@@ -6,8 +6,9 @@ from contextlib import nullcontext
 
 import pytest
 
+from kvstore.archive.claim import Claim
 from kvstore.archive.histories import histories_in
-from kvstore.archive.ownership import OwnerSeen
+from kvstore.archive.ownership import OwnerSeen, Replaced
 from kvstore.base.ids import random_id, recovered_id
 from tests.archive.model_cluster import World, beside, in_virtual_time, running
 
@@ -127,3 +128,25 @@ async def test_a_clock_that_is_ahead_does_not_make_a_live_owner_silent(ahead):
         copy.cluster.began_ms = {"first": copy.wall_ms()}
         with pytest.raises(OwnerSeen, match="is still being archived"):
             await copy.started()
+
+
+@pytest.mark.parametrize("was_owner", [False, True])
+@pytest.mark.parametrize("has_returned", [False, True])
+@in_virtual_time
+async def test_the_follower_marks_a_promotion_that_missed_the_archive_unless_the_owner_is_back(was_owner, has_returned):
+    world = World()
+    new = beside(world, "new", restored_from=["first"])
+    if was_owner:  # and has switched to the other site
+        await new.started()
+        await asyncio.sleep(100)
+        (claim := Claim(world.archive, random.Random(1), guest=True)).read()
+        world.cluster.began_ms = {"new": claim.take_over("first", world.wall_ms())}
+    await world.started()
+    await asyncio.sleep(100)
+    new.cluster.began_ms, new.cluster.is_promoted = {"first": world.wall_ms()}, True
+    await asyncio.sleep(100)
+    first, second, refusal = (world, new, OwnerSeen) if has_returned else (new, world, Replaced)
+    await first.started()
+    with pytest.raises(refusal):
+        await second.started()
+    assert (world.archive.cluster_at().cluster, list(histories_in(world.store))) == (first.cluster.id, ["main"])

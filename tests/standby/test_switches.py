@@ -275,3 +275,50 @@ def test_a_promotion_measures_the_silence_by_the_standbys_clock_alone(site, monk
     end(follower)
     eventually(lambda: time.time() + 100 - new.status()["following"]["heard_ms"] / 1_000 > 5)
     assert "to see whether" not in new("standby", "promote", "arc").stderr  # the applier has seen enough
+
+
+def test_a_promotion_that_misses_the_archive_fences_the_old_site_once_the_archive_is_back(site):  # noqa: F811
+    old, new = site("a"), site("b")
+    old("put", "owner", "old")
+    follower, service = old.archive_follow(), new.standby_follow()
+    eventually(lambda: "following" in Path("a.log").read_text())
+    new.await_cuts(old.cut())
+    end(follower)
+    Path("arc").rename("away")
+    new.promote("--force")
+    assert service.wait(30) == 0
+    new("put", "key", "new")
+    Path("away").rename("arc")
+    new.archive_follow()
+    eventually(lambda: "key" in (contents() or {}), seconds=60)
+
+    old.standby_follow("--and-archive")
+    old.await_role("fenced")
+    old.demote()
+    old.await_role("standby")
+    new.demote()
+    assert old.promote()["complete"]
+    assert old("get", "key").stdout.strip() == "new"
+
+
+def test_a_site_with_a_separate_history_is_promoted_only_with_the_other_sites_writes(site):  # noqa: F811
+    old, new = site("a"), site("b")
+    old("put", "key", "old")
+    lost = old.archive_follow()
+    eventually(contents)
+    end(lost)
+    new("restore", "arc")
+    new("put", "key", "new")
+    new.archive_follow()
+    eventually(lambda: contents()["key"][0] == "new", seconds=60)
+    returned = old.archive_follow()
+    eventually(lambda: Path("a.log").read_text().count("following") == 2)
+    old.demote()
+    end(returned)
+    new.demote()
+
+    assert "in history main, which has later cuts" in old.refusal("promote")
+    old.standby_follow("--history", "main")
+    eventually(lambda: (old.status()["following"] or {}).get("archive"))
+    assert old.promote()["complete"]
+    assert old("get", "key").stdout.strip() == "new"

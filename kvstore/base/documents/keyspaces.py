@@ -129,6 +129,7 @@ class ClusterOrigin(TypedDict):
     began_ms: Annotated[int, about("When the latest restore of its data, or this cluster's recovery, began.")]
     source: Annotated[str, about("The checksum of the restored manifest.")]
     applied: Annotated[list[RestoredPart], about("What that restore has written besides the keys.")]
+    promoted: Annotated[bool, about("It was a promotion, and neither a restore nor a recovery.")]
 
 
 class Ancestors(TypedDict):

@@ -144,7 +144,7 @@ async def _stand_by(link: Link, may_overwrite: tuple[str, ...]) -> None:
             else:
                 waiting = "another cluster has yet to be promoted, and to store a cut of each keyspace"
         except CommandFailed as failed:
-            waiting = failed.message
+            waiting = "; ".join(filter(None, (failed.message, failed.hint)))
         except ARCHIVE_ERRORS as error:
             waiting = str(error)
         if waiting and waiting != said:
@@ -246,9 +246,8 @@ def _print_promotion(target: Target, url: str, outcome: Outcome, seconds: float)
     if outcome.was_active:
         click.echo("the cluster is already active, and owns the archive")
         return
-    click.echo(
-        f"promoted in {seconds:.1f} s" + (", with every write of the demoted site" if outcome.is_complete else "")
-    )
+    kept = ", with every write of the demoted site" if outcome.is_complete else ", without writes after these cuts"
+    click.echo(f"promoted in {seconds:.1f} s{kept if cuts else ''}")
     for name, cut in cuts.items():
         click.echo(f"keyspace {name}: the cut of {cut['time']}")
     note("restart the programs that used the other site, and check that an archive follower runs here")
