@@ -323,14 +323,16 @@ class Follower:
         return [writer.head for writer in self._writers.values() if writer.head is not None]
 
     async def release(self) -> list[cuts.Cut]:
-        """After `cut`, once the cluster takes no more writes: store the last cuts, and name them in the archive."""
+        """After `cut`, once the cluster takes no more writes: store the last cuts, and name them in the archive.
+
+        Invariant: clients wait for this, so it reads no chain again. A promotion checks the cuts that it applies.
+        """
 
         async def record() -> None:
             await self._blocking(self._claim.require)
             await self._blocking(partial(self._claim.release, self._heads()))
 
         await self.catch_up()
-        await self.repair()
         await self._persist("release", record)
         return self._heads()
 

@@ -110,6 +110,7 @@ class SeriesWriter:
         self._loss: Loss | None = None  # the last one that was found
         self.added_bytes = self.added_pieces = 0  # by this process, since the last base
         self._number = 0  # of the next manifest; 0 until the series has been read
+        self._is_checked = False  # by `load`
         self._contested = True  # whether another attempt may have been made at the next manifest
         self._head_taken: float | None = None
         self._draft: _Draft | None = None
@@ -209,7 +210,10 @@ class SeriesWriter:
         return True
 
     async def load(self) -> None:
-        """Read the series, unless that is done."""
+        """Read the series, unless that is done.
+
+        Invariant: only the first reading checks the whole chain, so being overtaken costs the same with any length.
+        """
         if self._number:
             return
         shared = self._shared
@@ -229,7 +233,9 @@ class SeriesWriter:
                 if head.number > series.floor:
                     before = await shared.blocking(partial(shared.archive.cut, series.id, head.number - 1))
                     await self.pins.release(before.snapshot)
-        await self.check()
+        if not self._is_checked:
+            await self.check()
+            self._is_checked = True
         shared.latest_ms = max(shared.latest_ms, self.known_ms())
         self._number, self._contested = last + 1, True
 

@@ -429,3 +429,23 @@ async def test_a_cut_on_request_names_no_time_that_has_expired_meanwhile(world, 
     monkeypatch.setattr(guest := world.follower(), "repair", lambda _on_read: asyncio.sleep(61))
     with pytest.raises(StoreError, match="their time has expired"):
         await guest.cut()
+
+
+@in_virtual_time
+async def test_a_release_beside_a_follower_takes_as_many_reads_with_any_length_of_chain(monkeypatch):
+    async def reads(length):
+        world = World()
+        follower = await world.started()
+        for number in range(length):
+            await world.cut(follower, a=str(number))
+        await (guest := world.follower()).cut()
+        await world.cut(follower, a="overtakes")
+        world.shop.put(a="last")
+        monkeypatch.setattr(world.store, "read", read := Mock(wraps=world.store.read))
+        (head,) = await guest.release()
+        count = read.call_count
+        assert world.archive.cluster_at().released == {head.keyspace.series: (head.number, head.checksum)}
+        assert world.contents()["a"] == "last"
+        return count
+
+    assert await reads(3) == await reads(30)
