@@ -122,7 +122,7 @@ def describe(meta: ShardState, numbers: Mapping[str, int], now_ms: int) -> docum
         "since_ms": head.since_ms,
         "location": head.following.location if head.following else None,
         "problem": (head.following.problem or None) if head.following else None,
-        "promotable": site.role != "active" and all(row["state"] in ("whole", "missing") for row in rows),
+        "promotable": site.role != "active" and all(row["state"] == "whole" for row in rows),
         "lag_limit_seconds": lag_limit_seconds(head),
         "keyspaces": rows,
         "epoch": site.epoch,

@@ -223,3 +223,18 @@ def test_a_standby_without_authentication_takes_no_credentials(site):  # noqa: F
     new.standby_follow()
     new.await_cuts(cuts)
     assert "authentication is off" in new.refusal("promote")
+
+
+def test_a_standby_that_lacks_a_keyspace_is_not_promotable(pair):
+    old, new = pair
+    old.cut()
+    others = set(Path("arc/pieces").iterdir())
+    old("keyspaces", "create", "late")
+    old.cut()
+    (pieces,) = set(Path("arc/pieces").iterdir()) - others
+    pieces.rename("away")
+    new.standby_follow()
+    eventually(lambda: sorted(row["state"] for row in new.status()["keyspaces"]) == ["missing", "whole"])
+    assert not new.status()["promotable"]
+    Path("away").rename(pieces)
+    eventually(lambda: new.status()["promotable"])
