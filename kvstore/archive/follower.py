@@ -27,6 +27,7 @@ from kvstore.archive.histories import history_at
 from kvstore.archive.location import Neighbours, choose_history
 from kvstore.archive.ownership import Inactive, Refused, Replaced
 from kvstore.archive.series_writer import REPLACED, Overtaken, SeriesWriter, Shared
+from kvstore.archive.upkeep import Upkeep
 from kvstore.backup.encryption import KeyMismatch
 from kvstore.backup.fetch import Advance, Blocking, Fetcher
 from kvstore.backup.frames import BackupDamaged
@@ -51,8 +52,6 @@ REPEAT_WARNING_SECONDS = 300.0
 CLOCK_WARNING_MS = 1_000
 CLOCK_MARGIN_MS = 100  # between the clocks of two nodes
 RETAIN_SECONDS = 7 * 86_400.0  # of a new archive
-REBASE_BYTES_MIN = 64 * MIB
-REBASE_PIECES = 20_000  # a restore holds a chain's manifests in memory
 LIST_INTERVALS = 10  # between checks that the files of the newest chains exist
 READ_INTERVALS = 2_880  # between checks of their contents
 OVERTAKEN_MAX = 3  # in a row, before it counts as a failure
@@ -137,8 +136,6 @@ class Follower:
         self._writers: dict[str, SeriesWriter] = {}  # by series
         self._endings: dict[str, str] = {}  # why a writer's keyspace is gone
         self._recorded: dict[str, tuple[int, int]] = {}  # the stored IdleRecord
-        self._swept: dict[str, int] = {}  # see `retention.prune`
-        self._retentions: dict[str, int] | None = None  # of the history's former owners
         self._present_at = self._loop.time()  # when the archive was last seen
         self._surveyed_ms = 0  # when the cluster last equalled the newest ClusterManifest
 
@@ -212,7 +209,7 @@ class Follower:
                     if guest or newest is None or not options.prunes:
                         raise
                     with suppress(BackupDamaged):
-                        await self._prune_to(shared.retain_ms)
+                        await self._upkeep.prune_to(shared.retain_ms)
                     await self._record_cluster(survey, always=True)
                 break
         assert claim.manifest is not None
@@ -240,6 +237,7 @@ class Follower:
         self._claim = claim = Claim(archive, self._rng, guest=guest, closed=closed)
         fetcher = Fetcher(cluster, store, blocking, bytes_per_second=rate)
         self._shared = Shared(cluster, archive, fetcher, blocking, self._clock, self._progress, claim.require_present)
+        self._upkeep = Upkeep(self._shared, claim, self._cluster_id, self._rng)
         return claim, self._shared
 
     def _must_close(self) -> bool:
@@ -315,7 +313,7 @@ class Follower:
             await self._cover()
         finally:
             await tasks.close()
-        if self.caught_up_ms < self._cutoff_ms(self._shared.retain_ms):  # a follower may have pruned that time
+        if self.caught_up_ms < self._upkeep.cutoff_ms(self._shared.retain_ms):  # a follower may have pruned it
             raise StoreError("checking the cuts took longer than the archive's retention, so their time has expired")
         return heads
 
@@ -675,54 +673,11 @@ class Follower:
 
         for writer in list(self._writers.values()):  # only a new base lets the chain before it expire
             activity = f"new base of {writer.keyspace.name}"
-            await self._try(activity, partial(attempt, partial(self._rebase, writer), f"{activity}: "))
+            rebase = partial(self._upkeep.rebase, writer, self._options.increments_max, self._on_read)
+            await self._try(activity, partial(attempt, rebase, f"{activity}: "))
         if self._options.prunes:
-            await self._try("pruning", partial(attempt, self._prune))
+            await self._try("pruning", partial(attempt, self._upkeep.prune))
         self._prune_error = errors[-1] if errors else ""
-
-    async def _rebase(self, writer: SeriesWriter) -> None:
-        head, archive, name = writer.head, self._archive, writer.keyspace.name
-        if head is None or head.kind != "increment" or writer.needs_base:
-            return
-        series, added = head.keyspace.series, (writer.added_bytes, writer.added_pieces)
-        try:
-            base = await self._blocking(lambda: next(archive.bases(archive.series(series)), head))
-            if (
-                head.number - base.number >= self._options.increments_max
-                or head.time_ms - base.time_ms >= self._shared.refresh_ms
-                or added[0] > max(base.size, REBASE_BYTES_MIN)
-                or added[1] > REBASE_PIECES
-            ):
-                attempt = self._rng.randbytes(8).hex()
-                if merged := await self._blocking(partial(retention.rebase, archive, series, attempt)):
-                    logger.info("%s: merged a base at cut %d: keys=%d", name, merged.number, merged.records)
-                    self._swept[series] = min(self._swept.get(series, 0), merged.number)
-                writer.added_bytes = max(0, writer.added_bytes - added[0])
-                writer.added_pieces = max(0, writer.added_pieces - added[1])
-        except (BackupDamaged, KeyMismatch, ScratchFailed) as error:
-            logger.error("%s: the stored chain cannot be merged, so the next cut is a base: %s", name, error)
-            await writer.check(self._on_read)
-            writer.wanted = head.number + 1
-
-    async def _prune(self) -> None:
-        newest = await self._blocking(self._claim.require)  # a later follower may retain more
-        await self._prune_to(newest.retain_ms)
-
-    def _cutoff_ms(self, retain_ms: int) -> int:
-        now_ms = self._shared.now_ms()  # first, so that `label` notices any jump that this time includes
-        self._shared.label()
-        return retention.cutoff(now_ms, retain_ms, self._shared.pause)
-
-    async def _prune_to(self, retain_ms: int) -> None:
-        if self._retentions is None:
-            self._retentions = await self._blocking(partial(retention.retentions, self._archive, self._cluster_id))
-        cutoff_ms = self._cutoff_ms(retain_ms)
-        others = {cluster: self._cutoff_ms(own_ms) for cluster, own_ms in self._retentions.items()}
-        pruned = await self._blocking(partial(retention.prune, self._archive, cutoff_ms, others, swept=self._swept))
-        if pruned.files:
-            logger.info("pruned: cuts=%d files=%d", pruned.cuts, pruned.files)
-        if pruned.problems:
-            raise BackupDamaged(pruned.problems[0])
 
 
 def _usual_lag_ms(manifest: ClusterManifest | None) -> int | None:
