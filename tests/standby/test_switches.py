@@ -157,7 +157,8 @@ def test_a_restored_cluster_is_promoted_and_a_stranger_is_not(site):  # noqa: F8
 
 
 @pytest.mark.parametrize("is_demoted", [False, True])
-def test_a_restored_cluster_is_promoted_only_with_the_newest_cuts(site, is_demoted):  # noqa: F811
+def test_a_restored_cluster_is_promoted_only_with_the_newest_cuts(site, is_demoted, monkeypatch):  # noqa: F811
+    monkeypatch.setattr("kvstore.archive.location.SILENCE_MS_MAX", 0)  # no follower runs
     old, early, late = site("a"), site("b"), site("c")
     old("put", "key", "1")
     old.cut()
