@@ -35,9 +35,9 @@ class Site:
     def etcd_address(self):
         return self.cluster._cluster.etcd_address()
 
-    def start(self, *arguments):
+    def start(self, *arguments, program="kvctl"):
         log = self._stack.enter_context(Path(f"{self.name}.log").open("ab"))  # noqa: SIM115
-        command = [sys.executable, "-c", "from kvstore.cli.main import kvctl; kvctl()", *arguments]
+        command = [sys.executable, "-c", f"from kvstore.cli.main import {program}; {program}()", *arguments]
         process = subprocess.Popen(command, env={**os.environ, "KVCTL_ENDPOINTS": self.ctl.endpoints}, stderr=log)
         self._stack.callback(process.wait)
         self._stack.callback(process.kill)

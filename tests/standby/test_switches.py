@@ -323,3 +323,19 @@ def test_a_site_with_a_separate_history_is_promoted_only_with_the_other_sites_wr
     eventually(lambda: (old.status()["following"] or {}).get("archive"))
     assert old.promote()["complete"]
     assert old("get", "key").stdout.strip() == "new"
+
+
+def test_a_worker_that_lists_both_sites_exits_after_a_switch(site):  # noqa: F811
+    old, new = site("a"), site("b")
+    Path("flows.py").write_text("from kvstore.workflows import workflow\n@workflow\nasync def one() -> int: return 1\n")
+    new.standby_follow()
+    new.await_cuts(old.cut())
+    both = ",".join([*old.cluster.endpoints, *new.cluster.endpoints])
+    worker = old.start("worker", "flows", "--endpoints", both, program="kvstore")
+    eventually(lambda: "is ready" in Path("a.log").read_text())
+    old.demote()
+    time.sleep(2)
+    assert worker.poll() is None  # the demotion may still be undone
+    new.promote()
+    assert worker.wait(60) == 1
+    assert "was replaced: exiting" in Path("a.log").read_text()

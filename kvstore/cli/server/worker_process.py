@@ -4,6 +4,7 @@ Invariant: the process ends within a bounded time after a signal, and when its e
            use faulthandler's thread, which needs no GIL, prints every stack and exits with code 1. If nobody
            reads the stacks, Linux kills the process a little later.
 Invariant: only a signal leads to exit code 0.
+Invariant: a process that only a restart can make useful again ends.
 """
 
 from __future__ import annotations
@@ -15,6 +16,7 @@ import logging
 import signal
 import threading
 import time
+from collections.abc import Callable
 from contextlib import ExitStack, suppress
 
 from kvstore.client import Client
@@ -45,6 +47,7 @@ class WorkerProcess:
         self._first, self._second = loop.create_future(), loop.create_future()  # requests to stop
         self._stop_by: float | None = None
         self._started = False
+        self._replaced: Callable[[], object] = lambda: None
         self._code = 0
         self._kill_timer = KillTimer()
 
@@ -74,7 +77,7 @@ class WorkerProcess:
     async def _serve(self, kv: Client) -> None:
         with suppress(asyncio.CancelledError):
             async with kv, self._worker:
-                self._started = True
+                self._started, self._replaced = True, kv._opened().runtime.dispatcher.replaced
                 await self._first
                 log.info("stopping after the steps in progress")
                 # A cancellation inside the block would begin the wait for the steps, so it must come after this point.
@@ -90,10 +93,17 @@ class WorkerProcess:
             # A regular expression keeps the GIL, but runs signal handlers. That gives the watchdog its turns.
             signal.setitimer(signal.ITIMER_VIRTUAL, 2 * TICK_SECONDS, 0.005)
         self._arm()
-        if self._worker.exhausted and self._stop_by is None:
-            log.error("steps that never returned have used up this process: exiting, so that it can be restarted")
+        if self._stop_by is None and (reason := self._why_useless()):
+            log.error("%s: exiting, so that it can be restarted", reason)
             self._code = 1
             self._on_signal()
+
+    def _why_useless(self) -> str:
+        if self._worker.exhausted:
+            return "steps that never returned have used up this process"
+        if self._replaced():
+            return "the cluster or keyspace of this process was replaced"
+        return ""
 
     def _arm(self) -> None:
         left = self._blocked_seconds if self._stop_by is None else self._stop_by - time.monotonic()
