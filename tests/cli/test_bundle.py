@@ -262,3 +262,17 @@ def test_a_standby_has_its_own_monitoring_credential_and_keeps_its_service():
     assert changed_by("") == set()
     assert "it will apply no more cuts" in bundle("--archive s3://b/p").stderr
     assert b"kvctl archive follow s3://b/p" in files()["n3/kvstore-archive.service"]
+
+
+def test_a_new_bundle_uses_the_ca_that_its_directory_has():
+    ca = make_ca()
+    Path("c/secrets").mkdir(parents=True)
+    Path("c/secrets/ca.key").write_bytes(ca.key)
+    assert "ca.crt" in bundle(THREE, 1).stderr
+    Path("c/secrets/ca.crt").write_bytes(make_ca().cert)
+    bundle(THREE, 2)  # the key is another CA's
+    Path("c/secrets/ca.crt").write_bytes(ca.cert)
+    bundle(THREE)
+    assert (files()["secrets/ca.key"], files()["n1/ca.crt"]) == (ca.key, ca.cert)
+    node, issuer = map(x509.load_pem_x509_certificate, (files()["n1/node.crt"], ca.cert))
+    node.verify_directly_issued_by(issuer)

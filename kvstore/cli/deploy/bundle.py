@@ -73,7 +73,8 @@ async def bundle(
     """Write the files for a secure cluster.
 
     DIR gets a CA and the secrets, one folder for each host, an environment file for kvctl, and the configuration for
-    Prometheus. Copy each host's folder to its machine, and run `kvstore install` on it there.
+    Prometheus. Copy each host's folder to its machine, and run `kvstore install` on it there. A CA that is
+    already in DIR/secrets, as ca.crt and ca.key, is used.
 
     Run the command again to change the bundle. Options that you leave out keep their values, and the secrets stay.
     """

@@ -42,6 +42,7 @@ from kvstore.transport.certificates import KeyPair, Validity, hosts_of, make_ca,
 
 _T = TypeVar("_T")
 _CA_KEY = f"{SECRETS}/ca.key"
+_GIVEN = (SECRETS, f"{SECRETS}/ca.crt", _CA_KEY)  # what a new bundle's directory may hold
 CA_KEY_HINT = f"copy the key to {_CA_KEY}, or if it is lost, rotate the CA as docs/production.md describes"
 _ASSIGNMENT = re.compile(r"\s*([#;].*|[A-Za-z_][A-Za-z0-9_]*=.*)?")
 
@@ -60,7 +61,7 @@ class BundleDirectory:
     """Its methods raise ValueError for a file with bad content, and OSError."""
 
     def __init__(self, path: Path, adopted: Files | None = None) -> None:
-        """A new bundle starts with the `adopted` files, and makes the secrets that they lack."""
+        """A new bundle starts with the `adopted` files and any CA in `path`, and makes the secrets that they lack."""
         self.path = path.absolute()
         self.current: Bundle | None = None
         self._new: Files = {}  # what is written once, and does not exist yet
@@ -68,11 +69,11 @@ class BundleDirectory:
             if adopted is not None:
                 raise ValueError(f"{path} is a bundle already: adopt the cluster into a new directory")
             self.current = self._parse(BUNDLE_FILE, lambda data: msgspec.json.decode(data, type=Bundle))
-        elif path.exists() and any(path.iterdir()):
+        elif path.exists() and {*path.iterdir(), *path.glob(f"{SECRETS}/*")} - {path / name for name in _GIVEN}:
             raise ValueError(f"{path} is neither empty nor a bundle: it has no {BUNDLE_FILE}")
         else:
             self._new = {".gitignore": b"*\n", **(adopted or {})}
-            if f"{SECRETS}/ca.crt" not in self._new:
+            if not (self._has(f"{SECRETS}/ca.crt") or self.has_ca_key):
                 ca = make_ca()
                 self._new |= {f"{SECRETS}/ca.crt": ca.cert, _CA_KEY: ca.key}
             for name in ("secret", "root-token", "prometheus-token"):
