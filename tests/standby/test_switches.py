@@ -1,6 +1,7 @@
 """Planned switches, failovers and the way back, as the manual has them."""
 
 import secrets
+import shutil
 import threading
 import time
 import urllib.error
@@ -302,7 +303,8 @@ def test_a_promotion_that_misses_the_archive_fences_the_old_site_once_the_archiv
     assert old("get", "key").stdout.strip() == "new"
 
 
-def test_a_site_with_a_separate_history_is_promoted_only_with_the_other_sites_writes(site):  # noqa: F811
+@pytest.mark.parametrize("is_removed", [False, True])
+def test_a_site_with_a_separate_history_is_promoted_only_with_the_other_sites_writes(site, is_removed):  # noqa: F811
     old, new = site("a"), site("b")
     old("put", "key", "old")
     lost = old.archive_follow()
@@ -319,7 +321,9 @@ def test_a_site_with_a_separate_history_is_promoted_only_with_the_other_sites_wr
     new.demote()
 
     assert "in history main, which has later cuts" in old.refusal("promote")
-    old.standby_follow("--history", "main")
+    if is_removed:
+        shutil.rmtree("arc/histories")
+    old.standby_follow(*([] if is_removed else ["--history", "main"]))
     eventually(lambda: (old.status()["following"] or {}).get("archive"))
     assert old.promote()["complete"]
     assert old("get", "key").stdout.strip() == "new"
@@ -339,3 +343,16 @@ def test_a_worker_that_lists_both_sites_exits_after_a_switch(site):  # noqa: F81
     new.promote()
     assert worker.wait(60) == 1
     assert "was replaced: exiting" in Path("a.log").read_text()
+
+
+def test_a_promoted_site_is_rewound_to_a_cut_of_the_lost_one(site):  # noqa: F811
+    old, new = site("a"), site("b")
+    old("put", "key", "good")
+    at = old.json("archive", "cut", "arc")["at"]
+    old("put", "key", "bad")
+    new.standby_follow()
+    new.await_cuts(old.cut())
+    new.promote("--force")
+    new.cut()
+    new("rewind", "--all", "--to", at, "--from", "arc", "--yes")
+    assert new("get", "key").stdout.strip() == "good"
