@@ -212,6 +212,11 @@ class Client:
         """The mode that the client was created with."""
         return "linearizable" if self._read_mode_ms == LINEARIZABLE else "stale"
 
+    @property
+    def is_replaced(self) -> bool:
+        """Whether its nodes now lead only to another cluster or keyspace, which only a new client can use."""
+        return self._submitter is not None and self._submitter.runtime.dispatcher.replaced() is not None
+
     # -- time and randomness
     def time(self) -> float:
         """Estimate the store's clock in Unix seconds, without a request.

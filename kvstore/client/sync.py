@@ -179,6 +179,10 @@ class SyncClient:
     def read_mode(self) -> ReadMode:
         return self._template.read_mode
 
+    @property
+    def is_replaced(self) -> bool:
+        return self._client.is_replaced
+
     # -- time and randomness
     def time(self) -> float:
         return self._client.time()

@@ -232,10 +232,12 @@ def test_clients_that_list_both_sites_reach_the_active_one(site):  # noqa: F811
     old.cut()
     with SyncClient(both, token=ROOT, timeout=3) as running:
         running.put("key", "2")
+        assert not running.is_replaced
         old.demote()
         new.promote()
         with pytest.raises(Unavailable, match="create a new client or restart the program"):
             running.put("key", "3")
+        assert running.is_replaced
     for _ in range(5):
         with SyncClient(both, token=ROOT) as started:
             assert started.get("key") == b"2"

@@ -16,7 +16,6 @@ import logging
 import signal
 import threading
 import time
-from collections.abc import Callable
 from contextlib import ExitStack, suppress
 
 from kvstore.client import Client
@@ -47,12 +46,12 @@ class WorkerProcess:
         self._first, self._second = loop.create_future(), loop.create_future()  # requests to stop
         self._stop_by: float | None = None
         self._started = False
-        self._replaced: Callable[[], object] = lambda: None
         self._code = 0
         self._kill_timer = KillTimer()
 
     def run(self, kv: Client) -> int:
         """Serve until a signal arrives, and return the exit code."""
+        self._kv = kv
         self._task = self._loop.create_task(self._serve(kv))
         with ExitStack() as stack:
             stack.callback(self._kill_timer.set, 0)
@@ -77,7 +76,7 @@ class WorkerProcess:
     async def _serve(self, kv: Client) -> None:
         with suppress(asyncio.CancelledError):
             async with kv, self._worker:
-                self._started, self._replaced = True, kv._opened().runtime.dispatcher.replaced
+                self._started = True
                 await self._first
                 log.info("stopping after the steps in progress")
                 # A cancellation inside the block would begin the wait for the steps, so it must come after this point.
@@ -101,7 +100,7 @@ class WorkerProcess:
     def _why_useless(self) -> str:
         if self._worker.exhausted:
             return "steps that never returned have used up this process"
-        if self._replaced():
+        if self._kv.is_replaced:
             return "the cluster or keyspace of this process was replaced"
         return ""
 
