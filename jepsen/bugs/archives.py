@@ -73,7 +73,10 @@ BUGS = (
         name="any-cluster-is-related",
         says="The follower of an unrelated cluster continues an archive, and so hides its cuts.",
         seen="kvstore 0.4.0",
-        patches=(Edit("kvstore.archive.ownership:is_related", "return not", "return True or not"),),
+        patches=(
+            Edit("kvstore.archive.ownership:is_related", "return not", "return True or not"),
+            Constant("kvstore.archive.location:SILENCE_MS_MAX", 0),  # the wait alone protects a running follower
+        ),
         world=_with_only("intrude"),
     ),
     Bug(
