@@ -68,7 +68,8 @@ report {"report":"r","keyspaces":1} {"full":false,"gone":[],"version":"","snapsh
 archives {} {"archives":[{"location":"/a","interval_seconds":5.0,"age_limit_seconds":300,"keyspaces":[]}]}
 report_archive {"report":{"location":"/a","interval_seconds":5.0,"keyspaces":[{"number":1,"age_seconds":null}]}} {}
 forget_archive {"location":"/a"} {}
-ancestors {} {"ancestors":["c"],"origins":[{"cluster":"c","began_ms":1,"source":"5a","applied":[],"promoted":true}]}
+ancestors {} {"ancestors":["c"],"origins":[{"cluster":"c","began_ms":1,"source":"5a","applied":["limits"],\
+"promoted":true}]}
 note_restore {"restored":{"clusters":["c"],"archive":"/a"}} {}
 set_restoring {"name":"shop","restoring":true} {}
 site {} {"role":"active","since_ms":0,"location":null,"problem":null,"promotable":false,"lag_limit_seconds":0.0,\
