@@ -3,7 +3,7 @@
 Nodes report to a collector: the reachable member with the lowest id. It needs no election and no stored state, so
 limits keep working while the meta group has no leader.
 
-Invariant: usage never falls because a report is missing.
+Invariant: usage never falls because a report is missing or incomplete.
 """
 
 from __future__ import annotations
@@ -160,10 +160,12 @@ class TenantReports:
 
 
 def _size_of(replica: Replica, state: ShardState) -> ShardSize:
-    leases = len(replica.lease_clock.countdown.queue)
+    timers = replica.lease_clock.countdown.queue
+    leases = len(timers)
     stored = state.flushed_bytes + leases * LEASE_BYTES  # added here, so that a collector of any version counts it
     pins = 0 if state.history is None else len(state.history.pins)
-    return ShardSize(replica.group, replica.is_leader, stored, state.unflushed_bytes, leases, state.session_count, pins)
+    counts = leases, state.session_count, pins
+    return ShardSize(replica.group, replica.is_leader, stored, state.unflushed_bytes, *counts, timers.is_counted)
 
 
 class ShardRecount:

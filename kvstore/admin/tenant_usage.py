@@ -34,6 +34,7 @@ class ShardSize(msgspec.Struct, array_like=True, frozen=True, gc=False):
     leases: int = 0
     sessions: int = 0
     pins: int = 0
+    complete: bool = True  # False: the replica is still loading its leases, so the size may be too small
 
 
 class Report(msgspec.Struct, frozen=True):
@@ -53,7 +54,7 @@ class Usage(msgspec.Struct, omit_defaults=True):
 
     used_bytes: int = 0
     unflushed_bytes: int = 0
-    complete: bool = True  # False: some shards are missing from the sizes
+    complete: bool = True  # False: some shards are missing from the sizes, or incomplete
     admitted_rate: float = 0.0
     refused_rate: float = 0.0
     share: float = 0.0  # the receiving node's part of the rate limit; 0 = not assigned
@@ -143,6 +144,7 @@ class Ledger:
                 total.leases += size.leases
                 total.sessions += size.sessions
                 total.pins += size.pins
+                total.complete &= size.complete
             else:
                 total.complete = False
 

@@ -236,6 +236,11 @@ class TimerQueue:
     def has_unread(self) -> bool:
         return any(one.unread for one in self._partitions)
 
+    @property
+    def is_counted(self) -> bool:
+        """False while a partition awaits its first reading. One that is damaged has had it."""
+        return not any(one.unread and not one.paused_until for one in self._partitions)
+
     def read_again(self) -> None:
         for partition in self._partitions:
             partition.unread = True

@@ -1,6 +1,7 @@
 """A node that has just restarted answers as one that has not."""
 
 import json
+import time
 import urllib.error
 import urllib.request
 
@@ -9,6 +10,7 @@ from prometheus_client.parser import text_string_to_metric_families
 
 from kvstore.admin.tenant_usage import LEASE_BYTES
 from kvstore.node import etcd as node_etcd
+from kvstore.replica.countdown import Countdown
 from kvstore.testing.polling import eventually
 from tests.etcd.clients import TIMEOUT_SECONDS, GrpcClient, Refused, to_json
 from tests.etcd.servers import EtcdCluster
@@ -112,6 +114,24 @@ def test_reports_are_the_same_after_a_restart_also_while_a_member_is_down(monkey
 
         cluster._call(cluster.nodes[insider].admin.remove_node(down, force=True))
         eventually(lambda: all(members(cluster, name) == sorted(cluster.nodes) for name in cluster.nodes))
+
+
+def test_the_first_size_includes_leases_that_take_long_to_load(monkeypatch):
+    with EtcdCluster(1, flush_interval_ms=200) as cluster:
+        with GrpcClient(cluster.etcd_address("n1")) as client:
+            lease = client.call("LeaseGrant", TTL=600).ID
+            client.call("Put", key=b"k", value=b"v" * 1_000, lease=lease)
+        cluster._call(cluster.nodes["n1"].admin.tenants.update("etcd", {"quota_bytes": 100}))
+        size = LEASE_BYTES + 4 + len("k") + 1_000
+        settle(cluster, size)
+        cluster.stop("n1")
+
+        load_step, loaded_at = Countdown.load_step, time.monotonic() + 3
+        monkeypatch.setattr(
+            Countdown, "load_step", lambda *args, **more: time.monotonic() < loaded_at or load_step(*args, **more)
+        )
+        cluster.start("n1")
+        assert f"etcd_mvcc_db_total_size_in_bytes {size}.0" in get(cluster, "n1", "/metrics")
 
 
 def test_without_a_quorum_the_port_opens_in_time_and_a_stop_has_lost_nothing(monkeypatch, caplog):

@@ -1,4 +1,4 @@
-"""A timer queue that holds all its timers agrees with a dictionary under random operations."""
+"""A timer queue agrees with a dictionary under random operations, and knows when it has counted its timers."""
 
 from __future__ import annotations
 
@@ -30,3 +30,14 @@ def test_against_a_dictionary(seed: int, monkeypatch: pytest.MonkeyPatch) -> Non
         queue.put_back(taken)
         assert (len(queue), queue.get(key)) == (len(model), model.get(key))
         assert queue.earliest() == min((one[0] for one in model.values()), default=None)
+
+
+def test_timers_are_counted_once_every_range_was_read_or_found_damaged() -> None:
+    queue = timer_queue.TimerQueue(timer_queue.TimerPool(), unread=True)
+    assert not queue.is_counted
+    queue.on_read(b"", b"b", [(5, b"a", 1)], 0, keep_due=False)
+    assert not queue.is_counted
+    queue.on_damage(b"b", b"b", 60_000)
+    assert not queue.is_counted
+    queue.on_read(b"b\0", None, [(5, b"c", 3)], 0, keep_due=False)
+    assert (queue.is_counted, queue.has_unread, len(queue)) == (True, True, 2)
