@@ -110,7 +110,14 @@ class Promotion:
             )
 
     async def _check_branches(self) -> None:
-        if self._source and (later := await self._link.blocking(partial(self._source.later_branch, self._written_ms))):
+        if self._source is None:
+            return
+        try:
+            later = await self._link.blocking(partial(self._source.later_branch, self._written_ms))
+        except _UNREADABLE as error:
+            hint = "repeat the command, or pass --force to give up any later cuts there"
+            return self._unless_forced(f"cannot read the archive's other histories: {error}", hint)
+        if later:
             self._unless_forced(
                 f"another cluster has continued this one's data in history {later}, which has later cuts",
                 f"run kvctl standby follow --history {later} here first, or pass --force to give their writes up",

@@ -7,7 +7,7 @@ import time
 import urllib.error
 import urllib.request
 from pathlib import Path
-from unittest.mock import ANY
+from unittest.mock import ANY, Mock
 
 import pytest
 
@@ -16,6 +16,7 @@ from kvstore.admin.sites import SiteAdmin
 from kvstore.base.errors import KVError, Unavailable
 from kvstore.client import SyncClient
 from kvstore.recipes import Lock
+from kvstore.standby.source import Source
 from kvstore.testing.polling import eventually, until
 from tests.archive.follower_process import ROOT, contents
 from tests.archive.s3_server import imitate, s3_server, s3_url  # noqa: F401
@@ -329,6 +330,17 @@ def test_a_site_with_a_separate_history_is_promoted_only_with_the_other_sites_wr
     eventually(lambda: (old.status()["following"] or {}).get("archive"))
     assert old.promote()["complete"]
     assert old("get", "key").stdout.strip() == "new"
+
+
+def test_an_unreadable_related_history_stops_only_an_unforced_promotion(site, monkeypatch):  # noqa: F811
+    old, new = site("a"), site("b")
+    old("put", "key", "old")
+    new.standby_follow()
+    new.await_cuts(old.cut())
+    monkeypatch.setattr(Source, "later_branch", Mock(side_effect=OSError("Input/output error")))
+    assert "cannot read the archive's other histories" in new.refusal("promote")
+    new.promote("--force")
+    assert new("get", "key").stdout.strip() == "old"
 
 
 def test_a_worker_that_lists_both_sites_exits_after_a_switch(site):  # noqa: F811
