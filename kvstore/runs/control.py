@@ -22,6 +22,7 @@ from kvstore.runs.transitions import Stored, Transition, create, deliver, index_
 
 ATTEMPTS_MAX = 100
 UNSTARTED_RETENTION_MS = 7 * 86_400_000  # only workers know a workflow's own retention
+BY_PARENT = "parent"  # such a request may be repeated, so it never counts as a second cancellation
 
 Check = Callable[[Run], None]  # raises to refuse the record on which a change would be conditional
 
@@ -101,15 +102,15 @@ async def signal(
     return done.failed is None
 
 
-async def cancel(store: Store, run_id: str, *, now: int, check: Check = lambda _: None) -> bool:
-    """Request cancellation. Return False if the run has already finished."""
+async def cancel(store: Store, run_id: str, *, now: int, check: Check = lambda _: None, sender: str = "") -> bool:
+    """Request cancellation. Return False if the run has already finished. `sender` is BY_PARENT, or empty."""
     for _ in _attempts(run_id):
         stored = await require(store, run_id)
         check(run := stored.run)
         if run.status in FINISHED:
             return False
         if run.claims and not (run.ticket and run.ticket.state == "waiting" and run.ticket.fresh):
-            plan = deliver(stored, Message("cancel", now, name=run.status))
+            plan = deliver(stored, Message("cancel", now, sender, run.status))
         else:  # nothing has executed, so nothing needs a worker to undo it
             cancelled = with_status(run, "cancelled", now, expires_at=now + UNSTARTED_RETENTION_MS)
             plan = Transition([stored.unchanged()], move(run, cancelled)) | await _cancel_in_parent(store, run, now)

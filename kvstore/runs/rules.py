@@ -6,6 +6,8 @@ fields from whatever it writes.
 Invariant: until the journal has a guard entry, the code has seen nothing that differs between the rules. A 0.3.0 worker
            can therefore continue such a run, which then keeps rules 0. It pauses a run that has a guard, because its
            replay never reaches that entry.
+Invariant: rules 2 differ from rules 1 only once a task is cancelled. Starters and entries therefore keep rules 1, so
+           that workers of 0.4.0 and 0.5.0 can share a run until then. Only a guard has rules 2, and makes them pause.
 """
 
 from __future__ import annotations
@@ -15,14 +17,25 @@ from collections.abc import Mapping
 from kvstore.runs.records import Entry, Run
 
 RULES = 1
+CANCELLATION_RULES = 2
 GUARD = "rules"  # the position and the kind of the guard entry
 INPUT = "input"  # the position of the entry with the validated input. It is a patch, which older releases ignore
 
 
 def rules_of(run: Run, journal: Mapping[str, Entry]) -> int:
+    """The rules of the run's entries."""
     if GUARD in journal:
-        return journal[GUARD].rules
+        return RULES if has_cancellation_rules(journal) else journal[GUARD].rules
     return min((entry.rules for entry in journal.values()), default=run.rules)
+
+
+def has_cancellation_rules(journal: Mapping[str, Entry]) -> bool:
+    return GUARD in journal and journal[GUARD].rules == CANCELLATION_RULES
+
+
+def cancellation_guard() -> Entry:
+    name = "needs a worker of release 0.6.0 or later: a task was cancelled"
+    return Entry(GUARD, GUARD, name, "completed", 1, 1, rules=CANCELLATION_RULES)
 
 
 def guard(reason: str) -> Entry:

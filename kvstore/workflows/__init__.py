@@ -14,6 +14,7 @@ from kvstore.workflows.client import Workflows
 from kvstore.workflows.client_types import RunId
 from kvstore.workflows.context import RunContext, current
 from kvstore.workflows.definitions import Step, Workflow, step, workflow
+from kvstore.workflows.engine.replay import shield
 from kvstore.workflows.errors import (
     CodecError,
     FailRun,
@@ -80,6 +81,7 @@ __all__ = [
     "now",
     "patched",
     "publish",
+    "shield",
     "sleep",
     "step",
     "step_context",

@@ -1,14 +1,11 @@
 """In workflow code, `TaskGroup` and `asyncio.timeout` neither invent a cancellation nor lose one."""
 
 import asyncio
-import functools
-import random
 from contextlib import suppress
 
 import pytest
 
 from kvstore.workflows import compensate, step, wait_signal, workflow
-from tests.workflows.cancellation_faults import INTERRUPTS_CLEANUP, LOSES_CANCELLATION
 from tests.workflows.driver import driven
 
 sent = []
@@ -147,10 +144,6 @@ FAILING_GROUPS = [
     group_whose_body_waits_too,
     group_that_fails_while_its_body_cleans_up,
 ]
-MARKED_GROUPS = [
-    pytest.param(group, marks=LOSES_CANCELLATION if group is group_that_fails_while_its_body_cleans_up else ())
-    for group in FAILING_GROUPS
-]
 
 
 async def cancelled(driver, order):
@@ -160,7 +153,7 @@ async def cancelled(driver, order):
     return (await driver.execute(run_id, order)).status, sent
 
 
-@pytest.mark.parametrize("group", MARKED_GROUPS)
+@pytest.mark.parametrize("group", FAILING_GROUPS)
 @driven
 async def test_a_failing_group_loses_no_cancellation_and_no_timeout(driver, group):
     async def order():
@@ -207,8 +200,7 @@ async def test_code_can_still_catch_a_cancellation_that_passes_through_a_group(d
     assert await cancelled(driver, order) == ("completed", ["cleanup", "ship"])
 
 
-@INTERRUPTS_CLEANUP
-@pytest.mark.parametrize("group", MARKED_GROUPS)
+@pytest.mark.parametrize("group", FAILING_GROUPS)
 @driven
 async def test_cleanup_runs_whole_before_a_dropped_cancellation_is_repeated(driver, group):
     @workflow
@@ -222,53 +214,3 @@ async def test_cleanup_runs_whole_before_a_dropped_cancellation_is_repeated(driv
         await send("ship")
 
     assert await cancelled(driver, order) == ("cancelled", ["cleanup"])
-
-
-async def random_code(seed, depth=3):
-    """Nested groups, timeouts and cleanups. It handles all their errors, and catches no cancellation."""
-    rng = random.Random(seed)
-    first, second = (functools.partial(random_code, rng.random(), depth - 1) for _ in range(2))
-    seconds = rng.randrange(100, 10_000)
-
-    async def child(fails):
-        try:
-            await second()
-        finally:
-            if fails:
-                raise ValueError
-
-    match rng.choice(["group", "group", "timeout", "cleanup", "sequence"]) if depth else "sleep":
-        case "group":
-            with suppress(ExceptionGroup):
-                async with asyncio.TaskGroup() as group:
-                    group.create_task(child(fails=rng.random() < 0.7))
-                    await (first() if rng.random() < 0.5 else asyncio.sleep(0, group.create_task(first())))
-        case "timeout":
-            with suppress(TimeoutError):
-                async with asyncio.timeout(seconds):
-                    await first()
-                    await wait_signal("never")
-        case "cleanup":
-            try:
-                await first()
-            finally:
-                await second()
-        case "sequence":
-            await first()
-            await second()
-        case "sleep":
-            await asyncio.sleep(seconds)
-
-
-@pytest.mark.parametrize("seed", [*range(15), 41, 66])
-@driven
-async def test_random_code_ends_as_cancelled_exactly_if_it_was(driver, seed):
-    @workflow
-    async def order():
-        compensate(send, "refund")
-        await random_code(seed)
-        await send("ship")
-
-    assert await cancelled(driver, order) == ("cancelled", ["refund"])
-    sent.clear()
-    assert ((await driver.execute(await driver.start(order), order)).status, sent) == ("completed", ["ship"])

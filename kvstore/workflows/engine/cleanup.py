@@ -1,9 +1,9 @@
-"""Recognizes the steps that clean up: those called from `finally`, `__aexit__`, or an `except` that raises again.
+"""Recognizes the calls that clean up: those made from `finally`, `__aexit__`, or an `except` that raises again.
 
-A stop waits for the steps in progress. The code may then enter such a block without an exception, and the stop would
-interrupt the very call that was written for it.
+The code can enter such a block without an exception: a stop has waited for the step in progress, or a handled failure
+has replaced the cancellation. The very call that was written for a cancellation would then be interrupted.
 
-Invariant: this decides only when a stop is journalled, so a replay never depends on the source being available.
+Invariant: whatever this decides is journalled, so a replay never depends on the source being available.
 """
 
 from __future__ import annotations

@@ -20,10 +20,10 @@ from typing import Any, NamedTuple
 
 from msgspec.structs import replace
 
-from kvstore.client import Client, Item, TooLarge
+from kvstore.client import Client, Item, Put, TooLarge
 from kvstore.runs import control, store, transitions
-from kvstore.runs.records import Entry, Failure, Parent, Run
-from kvstore.runs.rules import GUARD, guard
+from kvstore.runs.records import Entry, Failure, Parent, Run, encode
+from kvstore.runs.rules import GUARD, cancellation_guard, guard, has_cancellation_rules
 from kvstore.workflows import logs, tracing
 from kvstore.workflows.context import digest
 from kvstore.workflows.definitions import Workflow
@@ -31,8 +31,8 @@ from kvstore.workflows.engine import continuation
 from kvstore.workflows.engine.attempt import Attempt, after
 from kvstore.workflows.engine.journal import Journal, Lost
 from kvstore.workflows.engine.permits import Permit, Permits
-from kvstore.workflows.engine.replay import STEPS, Outcome, Replay, WorkflowCall
-from kvstore.workflows.engine.scheduler import CannotContinue
+from kvstore.workflows.engine.replay import ABANDON, STEPS, Outcome, Replay, WorkflowCall
+from kvstore.workflows.engine.scheduler import CannotContinue, Exhausted
 from kvstore.workflows.engine.step_limits import StepLimits
 from kvstore.workflows.engine.stops import LONG_GRACE_MS, THREAD_GRACE_MS, Stops
 from kvstore.workflows.engine.waits import Waits
@@ -154,7 +154,12 @@ class Execution:
                 self._journal.check_lease()
                 if self._journal.stale:
                     await self._journal.read_inbox()
-                await self._supervisor.outside_task(advance)
+                try:
+                    await self._supervisor.outside_task(advance)
+                except Exhausted:
+                    if self._stops.requested is None:
+                        raise
+                    await self._supervisor.outside_task(self._abandon_code)
                 advance = self._advance
                 if self._waits.needs_inbox:
                     await self._journal.check_inbox()
@@ -209,19 +214,30 @@ class Execution:
         if self._replay.problem is not None:
             raise self._replay.problem
         while self._replay.outcome is None and self._deliver_next():
-            self._journal.check_size()
+            self._check_size()
         self._waits.mark_rejections()
-        if self._replay.outcome is None:
-            self._journal.check_size()
+        self._check_size()
+
+    def _check_size(self) -> None:
+        if not self._replay.compensating:
+            try:
+                self._journal.check_size()
+            except CannotContinue as error:
+                raise Exhausted(str(error)) from None
+
+    def _abandon_code(self) -> None:
+        self._collect_decisions()
+        self._deliver(self._stops.entry(ABANDON))
+        self._advance()
 
     def _deliver_next(self) -> bool:
         """End the waits that are over, or else interrupt the code. Returns whether there may be more to do."""
         stop = self._stops.due()
-        if self._waits.end_due(stop.time if stop else None, self._end_wait):
+        if self._waits.end_due(functools.partial(self._stops.last_outcome, stop), self._end_wait):
             return not self._waits.needs_inbox
         startable = (call for call in self._ready if not self._permits.holds_back(call))
-        if stop := self._stops.take(self._running, startable, busy=bool(self._running or self._interrupted)):
-            self._deliver(Entry(stop.kind, stop.kind, "", "completed", self._journal.now()))
+        if stop := self._stops.take(self._running, self._interrupted, startable, self._waits.calls):
+            self._deliver(self._stops.entry(stop.kind))
         return stop is not None
 
     def _end_wait(self, call: WorkflowCall, entry: Entry) -> None:
@@ -238,16 +254,24 @@ class Execution:
         self._replay.deliver(entry)
         self._collect()
 
-    def _collect(self, *, replayed: bool = False) -> None:
-        """Take over the calls that the code has made or given up."""
+    def _collect_decisions(self) -> None:
+        """Journal what a replay must decide in the same way, before any entry that depends on it."""
         replay, journal = self._replay, self._journal
+        if replay.has_cancellation_rules and not has_cancellation_rules(journal.entries):
+            journal.remember(entry := cancellation_guard())
+            journal.unwritten.append(transitions.Transition([], [Put(0, journal.keys.entry(GUARD), encode(entry))]))
         if replay.required and GUARD not in journal.entries:
             journal.add(guard(replay.required))
-        while replay.validated:  # before the entries of the calls that may depend on these values
+        while replay.validated:
             journal.add(replay.validated.popleft())
         while replay.decided:
             (name, value), now = replay.decided.popleft(), journal.now()
             journal.add(Entry(f"patch:{name}", "patch", name, "completed", now, now, value=payload.encode(value)))
+
+    def _collect(self, *, replayed: bool = False) -> None:
+        """Take over the calls that the code has made or given up."""
+        replay, journal = self._replay, self._journal
+        self._collect_decisions()
         if replay.published:
             journal.unwritten += journal.publications.from_workflow(replay.published, replay.order, replayed=replayed)
             replay.published.clear()
@@ -302,7 +326,7 @@ class Execution:
         return Attempt(self._journal, call, self._supervisor, functools.partial(self._wants_to_end, call))
 
     def _wants_to_end(self, call: WorkflowCall) -> bool:
-        return self._state is State.ENDED or (self._stops.cancelled_at is not None and call not in self._stops.cleanup)
+        return self._state is State.ENDED or (self._stops.cancelled_at is not None and not self._stops.spares(call))
 
     # -- effects
     async def _act(self) -> Result | None:
@@ -354,7 +378,7 @@ class Execution:
         if self._replay.outcome is not None:  # a timer that the code has left behind is never delivered
             return children_end
         if self._stops.grace_end is not None:
-            times = [self._stops.steps_end(self._running), self._permits.next_time(self._interrupted)]
+            times = [self._stops.next_time(self._running), self._permits.next_time(self._interrupted)]
         else:
             times = [self._stops.deadline, self._waits.next_time(), self._permits.next_time(self._ready)]
         return min((time for time in (*times, children_end) if time is not None), default=None)
@@ -365,7 +389,7 @@ class Execution:
         for call in list(self._ready):
             if len(self._running) >= PARALLEL_STEPS_MAX or self._state is State.DRAINING:
                 break
-            exempt = call in self._interrupted or call in self._stops.cleanup
+            exempt = call in self._interrupted or self._stops.spares(call)
             if (stopping and not exempt) or self._permits.holds_back(call):
                 continue
             if call.request.step.transactional:
@@ -375,7 +399,6 @@ class Execution:
             else:
                 del self._ready[call]
                 self._interrupted.discard(call)
-                call.sites = ()  # an attempt that a stop ends must not start again as cleanup
                 attempt = self._new_attempt(call)
                 task = self._loop.create_task(self._attempt(call, attempt))
                 self._running[call] = _Running(attempt, task)
@@ -439,6 +462,7 @@ class Execution:
             self._attempted.append((call, entry))
             self._report(entry, began)
         elif self._running.pop(call, None) is not None:
+            call.sites = ()  # an attempt that a stop has ended must not start again as cleanup
             self._ready[call] = None  # it starts again if the code still waits for it after the stop
 
     def _report(self, entry: Entry, began: float) -> None:
@@ -447,8 +471,9 @@ class Execution:
             self._on_step(entry.name, outcome, self._loop.time() - began)
 
     async def _cancel_child(self, child_id: str) -> None:
+        cancel = functools.partial(control.cancel, self._kv, child_id, sender=control.BY_PARENT)
         with suppress(RunNotFound, RunConflict):
-            await self._journal.persist(lambda: control.cancel(self._kv, child_id, now=self._journal.now()))
+            await self._journal.persist(lambda: cancel(now=self._journal.now()))
 
     async def _release(self, run: Run) -> Result:
         await self._journal.leave(transitions.release(run, self._journal.now()), "pending")
@@ -492,7 +517,7 @@ class Execution:
         return Result.PAUSED if await self._leave(plan, "paused", failure, self._replay.error) else None
 
     async def _pause(self, error: Exception) -> Result:
-        journal, failure = self._journal, Failure(type(error).__name__, Failure.of(error).message)
+        journal, failure = self._journal, Failure(_type_of(error), Failure.of(error).message)
         # Only a cancellation of a run that was already paused may skip its compensations.
         if journal.cancel is not None and journal.cancel.name == "paused":
             await journal.flush()
@@ -518,6 +543,11 @@ class Execution:
             tracing.fail_execution(failure)
             logs.run_stopped(self._run, status, failure, raised, origin)
         return stored
+
+
+def _type_of(problem: Exception) -> str:
+    """The name under which callers know it."""
+    return (CannotContinue if isinstance(problem, Exhausted) else type(problem)).__name__
 
 
 def _give_back(permit: Permit, attempt: Attempt, task: asyncio.Task[None]) -> None:

@@ -12,7 +12,7 @@ from __future__ import annotations
 import asyncio
 from collections import deque
 from collections.abc import Awaitable, Callable
-from contextlib import suppress
+from contextlib import AbstractContextManager, nullcontext, suppress
 from contextvars import Context, copy_context
 from dataclasses import dataclass, field
 from typing import Any, NamedTuple
@@ -22,15 +22,18 @@ from msgspec.structs import replace
 from kvstore.recipes.tasks import detach_decimal, is_closing
 from kvstore.runs.limits import JOURNAL_ENTRIES_MAX, POSITION_BYTES_MAX
 from kvstore.runs.records import Entry, Failure, Run, Status
-from kvstore.runs.rules import GUARD, INPUT, rules_of
+from kvstore.runs.rules import GUARD, INPUT, has_cancellation_rules, rules_of
 from kvstore.workflows.context import CURRENT, RunContext, digest
-from kvstore.workflows.engine import cancellations, wait_for
-from kvstore.workflows.engine.cleanup import Sites
-from kvstore.workflows.engine.scheduler import Scheduler, SignalTask, Unloaded
+from kvstore.workflows.engine import asyncio_internals, cancellation, wait_for
+from kvstore.workflows.engine.cancellation import CancellableTask, Shield
+from kvstore.workflows.engine.cleanup import Sites, is_cleanup
+from kvstore.workflows.engine.scheduler import CannotContinue, Exhausted, Scheduler, SignalTask, Unloaded
 from kvstore.workflows.errors import NonDeterminism, PayloadError, is_deliberate
 from kvstore.workflows.values import payload
 
 STEPS = ("step", "compensation")
+STOPS = ("cancel", "timeout")
+ABANDON = "abandon"  # the position and the kind of the entry that gives up the code. Its name is one of STOPS
 OWN_CODE = "code"  # the position of a held failure that came from no entry
 TRAILING_MS_MAX = 60_000
 ADVICE = "Restore the code, or guard the change with patched() or a new version, and then retry the run"
@@ -48,11 +51,20 @@ class WorkflowCall:
     arguments: int = 0  # see Entry
     time: int = 0  # of the last outcome before it, which is the same on replay
     variables: Context = field(default_factory=copy_context, kw_only=True)  # of the calling branch
-    sites: Sites = field(default=(), kw_only=True)  # of a step, until it starts
+    sites: Sites = field(default=(), kw_only=True)  # while it has no outcome
+    shields: tuple[Shield, ...] = field(default=(), kw_only=True)
+
+    @property
+    def is_shielded(self) -> bool:
+        return any(shield.is_open for shield in self.shields)
 
 
 class ContinueAsNew(BaseException):
     """Unwinds workflow code like a return. Its argument is the input of the next generation."""
+
+
+class _NeedsFrozenRules(CannotContinue):
+    """A release before 0.6.0 has cancelled a task of this run, and has journalled what followed."""
 
 
 class Outcome(NamedTuple):
@@ -68,6 +80,7 @@ class _Branch:
     prefix: str
     calls: int = 0
     tasks: int = 0
+    questions: int = 0  # calls of `is_cleaning_up`
     within: tuple[wait_for.WaitFor, _Branch] | None = None  # if it has no task: the call, and the caller's branch
 
 
@@ -84,7 +97,16 @@ class Replay(Scheduler):
     signature: payload.Signature  # of the workflow
 
     def __init__(self, run: Run, entries: dict[str, Entry], payloads: payload.Payloads = payload.PLAIN) -> None:
+        self.run = run
+        self.rules = rules_of(run, entries)
+        self.payloads = payloads.under(self.rules)
+        self.frozen = not self.rules
+        self._entries = entries
+        self._reset()
+
+    def _reset(self) -> None:
         super().__init__()
+        run, entries = self.run, self._entries
         self.pending: dict[str, WorkflowCall] = {}
         self.issued: deque[WorkflowCall] = deque()  # the execution consumes this queue and the next three
         self.abandoned: deque[WorkflowCall] = deque()
@@ -92,21 +114,20 @@ class Replay(Scheduler):
         self.validated: deque[Entry] = deque()  # entries that have gained the outcome of a validation
         self.published: dict[str, tuple[bytes, int]] = {}  # the last new value of each name, and `order` at that time
         self.order = 0  # of the last outcome that the code has seen
-        self.interrupted = False  # the code has seen a cancellation or timeout
+        self.stops: list[Entry] = []  # the cancellations and the timeout that have been delivered
         self.compensations: list[Callable[[], Awaitable[object]]] = []
-        self.returned = False  # the function has ended, so the run can no longer be cancelled
+        self.returned = False  # the function has ended, so a stop no longer changes the outcome
+        self.returned_at = 0  # the time of the last outcome before that
+        self.compensating = False  # all tasks of the code have ended too
         self.unwinding: asyncio.Future[None] | None = None  # waits for the "unwind" entry
         self.outcome: Outcome | None = None
         self.held: Failure | None = None  # the function has raised, and the run must pause instead of failing
         self.error: BaseException | None = None  # behind the outcome, for the log
         self._repeating = bool(entries or run.crashes)  # an earlier execution ran the code up to the journal's end
-        self.rules = rules_of(run, entries)
-        self.payloads = payloads.under(self.rules)
         self.swap = ""  # describes the first call that has taken the place of another
         self._by_arguments: dict[tuple[str, int], Entry] = {}
-        self.required = ""  # why older workers must not continue the run
-        self.run = run
-        self._entries = entries
+        self.required = ""  # why a 0.3.0 worker must not continue the run
+        self.has_cancellation_rules = has_cancellation_rules(entries)  # if so, the journal needs their guard
         self._unreached = {e.position: e for e in entries.values() if e.kind not in ("patch", "compensation", GUARD)}
         self._patches = {e.name: e.value == payload.encode(True) for e in entries.values() if e.kind == "patch"}
         self._branches: dict[asyncio.Task[Any] | None, _Branch] = {None: _Branch("0.")}
@@ -114,15 +135,27 @@ class Replay(Scheduler):
         self._inline = False  # the next task continues its parent's branch
         self._calls = 0
         self._time = self._began = max(run.continued_at or run.created_at, run.timeout_from or 0)
-        self._timed_out = False
+        self._ending: Outcome | None = None  # before the compensations
         self._overtaken = False  # during `start`: other code may have begun a step that the journal does not show
 
     @property
     def replaying(self) -> bool:
         return self._repeating or self._unloaded or self.problem is not None
 
+    @property
+    def interrupted(self) -> bool:
+        return bool(self.stops)
+
     def start(self, body: Callable[[], Awaitable[bytes]], code: int = 0) -> None:
         """Run the code, whose checksum is `code`, to the journal's end. Raises NonDeterminism or CannotContinue."""
+        with suppress(_NeedsFrozenRules):
+            return self._start(body, code)
+        self.discard()
+        self.frozen = True
+        self._reset()
+        return self._start(body, code)
+
+    def _start(self, body: Callable[[], Awaitable[bytes]], code: int) -> None:
         self._overtaken = self.run.code not in (0, code) and code != 0 and self.run.after_interruption
         with self.entered():
             self._main = self.create_task(self._supervise(body))
@@ -148,13 +181,43 @@ class Replay(Scheduler):
                 call.future.set_result(entry)
             elif entry.kind == "unwind" and self.unwinding is not None:
                 self.unwinding.set_result(None)
-            elif entry.kind in ("cancel", "timeout") and not self.returned:
-                self._timed_out |= entry.kind == "timeout"
-                self.interrupted = True
-                self._main.cancel()
+            elif entry.kind in STOPS and not self.compensating:
+                self._stop(entry)
+            elif entry.kind == ABANDON and not self.compensating:
+                self._abandon_code(entry.name)
             else:
                 raise self._missing(entry)
             self.run_ready()
+
+    def run_ready(self) -> None:
+        try:
+            super().run_ready()
+        except Exhausted:
+            if not any(entry.order for entry in self._unreached.values()):  # otherwise ABANDON should follow
+                raise
+
+    def before_cancellation(self) -> None:
+        """The first cancellation of any task decides the rules, in the way that `patched` decides."""
+        if self.has_cancellation_rules or self._unloaded:
+            return
+        if self._journal_goes_on():
+            self.problem = _NeedsFrozenRules()
+        else:
+            self.has_cancellation_rules = True
+
+    def is_cleaning_up(self) -> bool:
+        """Whether the current task is in a cleanup block of its own. A replay learns that from the journal."""
+        branch = self._branch()
+        branch.questions += 1
+        name = f"cleanup {branch.prefix}{branch.questions}"
+        if name not in self._patches and not self._journal_goes_on() and is_cleanup(self.call_sites(inherit=False)):
+            self._patches[name] = True
+            self._check_length()
+            self.decided.append((name, True))
+        return name in self._patches
+
+    def _journal_goes_on(self) -> bool:
+        return bool(self._unreached) or any(entry.kind == "compensation" for entry in self._entries.values())
 
     def discard(self) -> None:
         if self.tasks:
@@ -172,6 +235,8 @@ class Replay(Scheduler):
         future = self.create_future()
         if self.problem is not None or self._unloaded:
             return future
+        if (task := cancellation.current()) is not None:
+            task.begin_work()
         branch = self._branch()
         branch.calls += 1
         position = f"{branch.prefix}{branch.calls}"
@@ -187,13 +252,14 @@ class Replay(Scheduler):
                 # Compensations run alone, so they need no order. This lets `retry` repeat only those that failed.
                 future.set_result(entry)
                 return future
-        self._calls += 1
-        self._check_length()
+        if kind != "compensation":
+            self._calls += 1
+            self._check_length()
         call = self.pending[position] = WorkflowCall(
             position, kind, name, request, future, self.order, hint, arguments, self._time
         )
-        if kind == "step" and entry is None:
-            call.sites = self.call_sites()
+        if kind != "compensation" and (entry is None or entry.status == "waiting"):
+            call.sites, call.shields = self.call_sites(), self.shields()
         self.issued.append(call)
         future.add_done_callback(lambda _: self._abandon(position))
         return future
@@ -233,6 +299,7 @@ class Replay(Scheduler):
 
     def raised(self, error: Exception, entry: Entry) -> Exception:
         """Remember which entry an exception came from, in case it ends the run."""
+        cancellation.note_trouble()
         failure = entry.error if entry.error and entry.kind in STEPS else Failure.of(error)
         self._origins.append((error, replace(failure, position=entry.position)))
         return error
@@ -249,6 +316,12 @@ class Replay(Scheduler):
 
     def create_task(self, coro: Any, **options: Any) -> asyncio.Task[Any]:
         inline, self._inline = self._inline, False
+        if (parent := cancellation.current()) is not None:
+            try:
+                parent.begin_work()
+            except BaseException:
+                coro.close()
+                raise
         branch = self._branch() if inline else self._fork()
         self._created -= inline  # the numbers of tasks decide the order of sets
         task = super().create_task(coro, **options)
@@ -269,10 +342,18 @@ class Replay(Scheduler):
     def call_later(self, delay: float, callback: Any, *args: Any, context: Context | None = None) -> _Timer:  # type: ignore[override]
         """Makes asyncio's own sleeps and timeouts durable."""
         context = copy_context() if context is None else context
-        callback = cancellations.timer_callback(callback)
+        callback, task = self._timer_callback(callback), cancellation.current()
+
+        def fire(_: object) -> None:
+            if not timer.cancelled():
+                if task is not None and not asyncio_internals.ends_sleep(callback):
+                    task.note_trouble()
+                self.callback = callback
+                callback(*args)
+
         timer = _Timer(self.time() + delay, callback, args, self, context)
         timer.future = self.call("sleep", "", max(0.0, delay))
-        timer.future.add_done_callback(lambda _: timer.cancelled() or callback(*args), context=context)
+        timer.future.add_done_callback(fire, context=context)
         if (waiting := wait_for.setting_timer()) is not None:
             self._number_as_recorded(waiting)
         return timer
@@ -322,7 +403,7 @@ class Replay(Scheduler):
 
     def _check_length(self) -> None:
         if self._calls + len(self._patches) > JOURNAL_ENTRIES_MAX:
-            self.refuse(f"a run can make {JOURNAL_ENTRIES_MAX} calls at most: divide the work among child workflows")
+            self.exhaust(f"a run can make {JOURNAL_ENTRIES_MAX} calls at most: divide the work among child workflows")
 
     def _missing(self, entry: Entry) -> NonDeterminism:
         instead = "does not wait for it"
@@ -342,18 +423,42 @@ class Replay(Scheduler):
             raise
         except asyncio.CancelledError as error:
             outcome = Outcome("cancelled") if self._main.cancelling() else Outcome("failed", error=Failure.of(error))
-            if self._timed_out:
-                outcome = Outcome(
-                    "failed", error=Failure("TimeoutError", "the run exceeded its timeout", "", "timeout")
-                )
+            if self.stops and (self.stops[0].kind == "timeout" or not self.frozen):
+                outcome = _stopped(self.stops[0].kind)
         except BaseException as error:
             if is_closing(error, task):
                 raise
             outcome = _continuation(error) or Outcome("failed", error=self._failure(error))
-        self.returned = True
-        while self._main.cancelling():  # a failed TaskGroup repeats a cancellation, which must not end the rollback
+        if self.problem is not None:  # the code has caught Unloaded
+            raise Unloaded
+        self._ending, self.returned, self.returned_at = outcome, True, self._time
+        while self._main.cancelling():  # it must not end the rollback
             self._main.uncancel()
         await self._end_branches(failed=outcome.status == "failed")
+        await self._compensate(outcome)
+
+    def _stop(self, entry: Entry) -> None:
+        self.stops.append(entry)
+        if not self.returned:
+            self._main.cancel()
+            if len(self.stops) > 1 and isinstance(self._main, CancellableTask):
+                self._main.note_trouble()
+
+    def _abandon_code(self, stop: str) -> None:
+        """Unwind every task as for a suspension, and run the compensations in a new one."""
+        for call in list(self.pending.values()):
+            call.future.cancel()
+            self._abandon(call.position)
+        self.unload()
+        self.problem = self.held = self.unwinding = None
+        self._unloaded, self.returned = False, True
+        self._repeating &= bool(self._unreached)
+        branch = self._branches[self._main]
+        self._main = self.create_task(self._compensate(self._ending or _stopped(stop)))
+        self._branches[self._main] = branch
+
+    async def _compensate(self, outcome: Outcome) -> None:
+        self.compensating = True
         while outcome.status in ("failed", "cancelled") and self.compensations:
             try:
                 await self.compensations.pop()()
@@ -366,7 +471,10 @@ class Replay(Scheduler):
     async def _hold_errors(self, body: Callable[[], Awaitable[bytes]]) -> bytes:
         """Invariant: a held failure has no entry, so corrected code passes it. Only an interruption ends it."""
         try:
-            return await body()
+            result = await body()
+            if (task := cancellation.current()) is not None:
+                task.end_work()
+            return result
         except (Exception, SystemExit, asyncio.CancelledError) as error:
             if not self.pauses_on_error or is_deliberate(error) or self._is_ending():
                 raise
@@ -380,7 +488,7 @@ class Replay(Scheduler):
 
     def _is_ending(self) -> bool:
         """Whether the run was already interrupted, or began to roll back under `on_error="fail"`."""
-        if interruptions := [position for position in ("cancel", "timeout") if position in self._entries]:
+        if interruptions := [position for position in STOPS if position in self._entries]:
             return any(position not in self._unreached for position in interruptions)
         return any(entry.kind in ("unwind", "compensation") for entry in self._entries.values())
 
@@ -392,7 +500,7 @@ class Replay(Scheduler):
             await self.unwinding
             self.unwinding = None
         while others := [task for task in self.tasks if task is not self._main]:
-            if not (ending := [task for task in others if task.cancelling()]):
+            if not (ending := [task for task in others if _is_ending(task)]):
                 for task in others:
                     task.cancel()
             await asyncio.wait(ending or others)
@@ -406,6 +514,16 @@ class Replay(Scheduler):
                 known, failure = origins[id(cause)]
                 return failure if known is error else Failure.of(error, failure.position)
         return Failure.of(error)
+
+
+def _stopped(kind: str) -> Outcome:
+    if kind == "cancel":
+        return Outcome("cancelled")
+    return Outcome("failed", error=Failure("TimeoutError", "the run exceeded its timeout", "", "timeout"))
+
+
+def _is_ending(task: asyncio.Task[Any]) -> bool:
+    return task.is_ending if isinstance(task, CancellableTask) else bool(task.cancelling())
 
 
 def _with_members(error: BaseException) -> list[BaseException]:
@@ -424,6 +542,16 @@ def _continuation(error: BaseException) -> Outcome | None:
 
 def label(kind: str, name: str) -> str:
     return f"{kind} {name!r}" if name else kind
+
+
+def shield() -> AbstractContextManager[None]:
+    """A block that a cancellation does not interrupt: `Cancelled` is raised at its end instead.
+
+    Timeouts and task groups inside the block still work. Only a second cancellation of the run gives it up.
+    """
+    running("shield()")
+    task = cancellation.current()
+    return nullcontext() if task is None else task.shielded()
 
 
 def running(what: str, advice: str = "") -> Replay:

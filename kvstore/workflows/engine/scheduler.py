@@ -13,10 +13,11 @@ from collections import deque
 from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, contextmanager, nullcontext, suppress
 from contextvars import Context, copy_context
-from typing import Any, NoReturn
+from typing import Any, NoReturn, cast
 
 from kvstore.runs.records import Entry
-from kvstore.workflows.engine.cancellations import CountingTask, before_callback, before_new_work, timer_callback
+from kvstore.workflows.engine import cancellation, frozen_cancellations
+from kvstore.workflows.engine.cancellation import CancellableTask, Observed, Shield
 from kvstore.workflows.engine.cleanup import Sites, call_sites
 from kvstore.workflows.errors import WorkflowError
 
@@ -28,14 +29,19 @@ class CannotContinue(WorkflowError):
     """The run cannot continue until its code is fixed. Workflow code never sees this exception."""
 
 
+class Exhausted(CannotContinue):
+    """The code has reached a limit. Its compensations can still run."""
+
+
 class Unloaded(BaseException):
     """Unwinds the coroutines of a run that leaves this worker's memory."""
 
 
-class _Task(CountingTask):
+class _Task(asyncio.Task[Any]):
     """Hashes by creation order, so that the sets that `asyncio.wait` returns iterate in the same order on replay."""
 
     sites: Sites = ()  # that created it
+    created_in: tuple[Shield, ...] = ()
 
     def __init__(self, work: Any, number: int, **options: Any) -> None:
         self.number = number
@@ -75,12 +81,22 @@ class SignalTask(_Task):
         return super().__await__()
 
 
+_TASK_CLASSES = {  # by whether the scheduler is frozen, and whether the task waits for a signal
+    (frozen, kind is SignalTask): type(kind.__name__, (kind, base), {})
+    for frozen, base in ((False, CancellableTask), (True, frozen_cancellations.CountingTask))
+    for kind in (_Task, SignalTask)
+}
+
+
 class Scheduler(asyncio.AbstractEventLoop):
+    frozen = False  # tasks are cancelled as before release 0.6.0
+    watch: Callable[[], AbstractContextManager[None]] = staticmethod(nullcontext)  # may interrupt the code
+
     def __init__(self) -> None:
+        self.callback: object = None  # the one that is running
         self.tasks: dict[asyncio.Task[Any], Context] = {}  # unfinished, in creation order
         self.problem: WorkflowError | None = None
         self._queue: deque[tuple[asyncio.Handle, Context, Callable[..., object], tuple[Any, ...]]] = deque()
-        self.watch: Callable[[], AbstractContextManager[None]] = nullcontext  # may interrupt the code
         self._created = 0
         self._unloaded = False
 
@@ -99,8 +115,11 @@ class Scheduler(asyncio.AbstractEventLoop):
 
     def run_ready(self) -> None:
         """Run until every task waits. Raises CannotContinue."""
-        with self.watch():
-            self._run_callbacks()
+        try:
+            with self.watch():
+                self._run_callbacks()
+        finally:
+            self.callback = None
 
     def _run_callbacks(self) -> None:
         for _ in range(CALLBACKS_MAX):
@@ -110,7 +129,9 @@ class Scheduler(asyncio.AbstractEventLoop):
                 return
             handle, context, callback, args = self._queue.popleft()
             if not handle.cancelled():
-                before_callback(callback)
+                self.callback = callback
+                if self.frozen:
+                    frozen_cancellations.before_callback(callback)
                 try:
                     context.run(callback, *args)
                 except (Exception, SystemExit) as error:
@@ -121,6 +142,9 @@ class Scheduler(asyncio.AbstractEventLoop):
         """Pause the run, even if the calling code catches the exception."""
         self.problem = self.problem or kind(problem)
         raise Unloaded
+
+    def exhaust(self, problem: str) -> NoReturn:
+        self.refuse(problem, Exhausted)
 
     def unload(self) -> None:
         """Unwind all tasks. Python enters their `finally` blocks, but no `await` in them returns."""
@@ -139,25 +163,35 @@ class Scheduler(asyncio.AbstractEventLoop):
 
     def call_soon(self, callback: Any, *args: Any, context: Context | None = None) -> asyncio.Handle:  # type: ignore[override]
         context = copy_context() if context is None else context
-        callback = callback if args else timer_callback(callback)  # a timeout that is due at once sets no timer
+        callback = callback if args else self._timer_callback(callback)  # a timeout that is due at once sets no timer
         handle = asyncio.Handle(callback, args, self, context)
         self._queue.append((handle, context, callback, args))
         return handle
 
+    def _timer_callback(self, callback: Callable[..., object]) -> Callable[..., object]:
+        if self.frozen:
+            return frozen_cancellations.timer_callback(callback)
+        cancellation.note_entry(callback)
+        return callback
+
     def create_future(self) -> asyncio.Future[Any]:
-        before_new_work(self)
+        if self.frozen:
+            frozen_cancellations.before_new_work(self)
         return asyncio.Future(loop=self)
 
     def create_task(self, coro: Any, *, name: Any = None, context: Any = None, **_: Any) -> asyncio.Task[Any]:
         if self._created and _inside_as_completed():
             coro.close()
             self.refuse("asyncio.as_completed starts coroutines in random order: wrap each in asyncio.create_task")
-        before_new_work(self)
+        kind = _TASK_CLASSES[self.frozen, getattr(coro, "__qualname__", "") == "wait_signal"]
+        if self.frozen:
+            frozen_cancellations.before_new_work(self)
+        elif asyncio.iscoroutine(coro):  # otherwise the task raises TypeError
+            coro = Observed(coro)
         self._created += 1
         context = copy_context() if context is None else context
-        kind = SignalTask if getattr(coro, "__qualname__", "") == "wait_signal" else _Task
-        task = kind(coro, self._created, loop=self, name=name, context=context)
-        task.sites = self.call_sites()
+        task: _Task = kind(coro, self._created, loop=self, name=name, context=context)
+        task.sites, task.created_in = self.call_sites(), self.shields()
         if self._unloaded:
             coro.close()
         else:
@@ -165,9 +199,18 @@ class Scheduler(asyncio.AbstractEventLoop):
             task.add_done_callback(self.tasks.pop)
         return task
 
-    def call_sites(self) -> Sites:
-        task = asyncio.current_task(self)
-        return call_sites(Scheduler._run_callbacks.__code__, task.sites) if isinstance(task, _Task) else ()
+    def call_sites(self, *, inherit: bool = True) -> Sites:
+        if not isinstance(task := asyncio.current_task(self), _Task):
+            return ()
+        return call_sites(Scheduler._run_callbacks.__code__, task.sites if inherit else ())
+
+    def shields(self) -> tuple[Shield, ...]:
+        """Those that the current task is inside, or was created in."""
+        task: Any = asyncio.current_task(self)
+        if not isinstance(task, CancellableTask):
+            return ()
+        around = (*cast(_Task, task).created_in, *task.shields)
+        return around and tuple(shield for shield in around if shield.is_open)
 
     def get_debug(self) -> bool:
         return False

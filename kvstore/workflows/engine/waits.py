@@ -62,11 +62,11 @@ class Waits:
             times.append(now + min(max((now - max(sent)) // 4, RECHECK_MS_MIN), RECHECK_MS_MAX))
         return min((time for time in times if time is not None), default=None)
 
-    def end_due(self, until: int | None, deliver: Callable[[WorkflowCall, Entry], None]) -> bool:
-        """End waits that were over by `until`. Returns whether another call may end more."""
+    def end_due(self, until: Callable[[WorkflowCall], float], deliver: Callable[[WorkflowCall, Entry], None]) -> bool:
+        """End each wait that was over by its `until`. Returns whether another call may end more."""
         now, self.needs_inbox, self._signal_found = self._journal.now(), False, False
         ends = {call: end for call in self.calls if (end := self.end_of(call, now))}
-        due = sorted((one for one in ends if until is None or ends[one].time <= until), key=lambda one: ends[one].time)
+        due = sorted((one for one in ends if ends[one].time <= until(one)), key=lambda one: ends[one].time)
         for call in due:
             if call not in self.calls:
                 continue

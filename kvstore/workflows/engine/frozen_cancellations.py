@@ -1,5 +1,6 @@
-"""Corrects how `TaskGroup` and `asyncio.timeout` treat the cancellations of workflow code before Python 3.13.
+"""How releases before 0.6.0 cancelled tasks. Frozen: it serves only their journals, which any change would break.
 
+It corrects how `TaskGroup` and `asyncio.timeout` treat the cancellations of workflow code before Python 3.13.
 Both decide by a task's count of cancellations whether a CancelledError is their own. Three faults of earlier versions
 would roll back a run that nobody has cancelled, or complete one that was:
 

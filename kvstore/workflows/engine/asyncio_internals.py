@@ -1,0 +1,36 @@
+"""The private parts of asyncio that cancellation reads, because no public interface says when a block ends.
+
+tests/workflows/test_asyncio_internals.py checks each of them, on every supported Python.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from typing import Any, cast
+
+Block = asyncio.Timeout | asyncio.TaskGroup
+"""An `async with` block that cancels the task inside it."""
+
+
+def block_of(callback: object) -> Block | None:
+    """The block that has scheduled this callback: a timeout for its expiry, or a group for the end of a child."""
+    owner = getattr(callback, "__self__", None)
+    return owner if isinstance(owner, Block) else None
+
+
+def task_in(block: Block) -> object:
+    private = cast(Any, block)
+    return private._task if isinstance(block, asyncio.Timeout) else private._parent_task
+
+
+def has_ended(block: Block) -> bool:
+    """Whether the task has left the block's body. A group may still be waiting for its children."""
+    private = cast(Any, block)
+    return bool(
+        private._state.name in ("EXPIRED", "EXITED") if isinstance(block, asyncio.Timeout) else private._exiting
+    )
+
+
+def ends_sleep(callback: object) -> bool:
+    """Whether a timer belongs to `asyncio.sleep`, rather than to a time limit."""
+    return callback is cast(Any, asyncio.futures)._set_result_unless_cancelled
