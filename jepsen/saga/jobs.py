@@ -7,12 +7,25 @@ Invariant: a run records `enter` after it was admitted and `leave` before it sto
 from __future__ import annotations
 
 import asyncio
+from contextlib import suppress
 from dataclasses import dataclass, replace
 
 import msgspec
 
 from kvstore.client import Transaction
-from kvstore.workflows import FailRun, compensate, continue_as_new, now, publish, sleep, step, wait_signal, workflow
+from kvstore.workflows import (
+    Cancelled,
+    FailRun,
+    compensate,
+    continue_as_new,
+    now,
+    publish,
+    shield,
+    sleep,
+    step,
+    wait_signal,
+    workflow,
+)
 
 PREFIX = "jobs/"
 CONCURRENCY = {"keyed": 3, "overdue": 2, "rated": 3}
@@ -35,7 +48,9 @@ class Job:
 
 
 class Event(msgspec.Struct, array_like=True):
-    action: str  # enter, leave, or withdraw: the run is about to be deleted, and cannot leave
+    # enter, leave, or withdraw: the run is about to be deleted, and cannot leave. debit and credit are shielded steps,
+    # and overrun is one that follows a cancellation
+    action: str
     job: str
     time: float = 0
 
@@ -60,6 +75,42 @@ async def require_repair(txn: Transaction, job: Job) -> None:
         raise (FailRun if job.ending == "retried" else LookupError)("not repaired")
 
 
+@step(retries=0)
+async def fail() -> None:
+    raise ConnectionError("on purpose")
+
+
+async def _replace_cancellation(job: Job) -> None:
+    """Whenever the cancellation arrives, the shielded steps both run, and the job does not go on."""
+
+    async def branch() -> None:
+        try:
+            await publish("waiting", True)
+            await wait_signal("finish")
+        finally:
+            await fail()
+
+    with suppress(ExceptionGroup):
+        async with asyncio.TaskGroup() as group:
+            group.create_task(branch())
+            with shield():
+                await record(job, "debit")
+                await work(job.seconds)
+                await sleep(job.seconds)
+                await record(job, "credit")
+    await record(job, "overrun")
+
+
+async def _outlast_cancellation() -> None:
+    try:
+        await publish("waiting", True)
+        await wait_signal("finish")
+    except Cancelled:
+        await publish("handling", True)
+        with shield():
+            await wait_signal("finish")
+
+
 async def perform(job: Job) -> int:
     if job.ending in ("retried", "paused"):
         await record(job, "enter", (await now()).timestamp())
@@ -71,6 +122,10 @@ async def perform(job: Job) -> int:
     await publish("round", job.round)
     await work(job.seconds / 4)
     await sleep(job.seconds)
+    if job.ending == "cancelled in cleanup":
+        await _replace_cancellation(job)
+    if job.ending == "cancelled twice":
+        await _outlast_cancellation()
     if job.ending in ("cancelled", "cancelled early", "deleted", "deleted early", "timed out", "probe"):
         await wait_signal("finish")
     if job.ending == "failed":

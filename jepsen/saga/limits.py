@@ -9,6 +9,7 @@ import asyncio
 import itertools
 import random
 import re
+from collections import defaultdict
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import suppress
 
@@ -32,6 +33,8 @@ OUTCOMES = {  # by ending
     "deleted": "deleted",
     "paused": "0",
     "cancelled early": "cancelled",
+    "cancelled in cleanup": "cancelled",
+    "cancelled twice": "cancelled",
     "child": "0",
     "deleted early": "deleted",
     "delayed": "0",
@@ -107,6 +110,11 @@ class Jobs:
             await self._follow_wait(job)
         if job.ending in ("cancelled", "deleted"):
             await self._runs.published(job.id, "round")
+        elif job.ending in ("cancelled in cleanup", "cancelled twice"):
+            await self._runs.published(job.id, "waiting")
+        if job.ending == "cancelled twice":
+            await self._runs.cancel(job.id)
+            await self._runs.published(job.id, "handling")
         if job.ending.startswith(("cancelled", "deleted")):
             await asyncio.sleep(2 * self._rng.random() ** 3)
         if job.ending.startswith("cancelled"):
@@ -152,7 +160,9 @@ class Jobs:
             items = self._kv.scan(prefix=f"{PREFIX}log/{name}/{key}/")
             log = [msgspec.json.decode(item.value, type=Event) async for item in items]
             self.peaks[f"{name}/{key}"], excess = check_concurrency(log, CONCURRENCY[name])
-            found += excess + check_times(log, self._earliest, RATE if name == "rated" else None)
+            found += (
+                excess + check_cancellations(log) + check_times(log, self._earliest, RATE if name == "rated" else None)
+            )
         return found
 
     async def _probe(self, name: str, key: str) -> list[str]:
@@ -189,14 +199,26 @@ def check_concurrency(log: Iterable[Event], limit: int) -> tuple[int, list[str]]
     for action, job, _ in map(msgspec.structs.astuple, log):
         if action == "withdraw":
             withdrawn.add(job)
-        if action != "enter":
+        if action in ("leave", "withdraw"):
             inside.discard(job)
-        elif job not in withdrawn:
+        elif action == "enter" and job not in withdrawn:
             inside.add(job)
             peak = max(peak, len(inside))
             if len(inside) > limit:
                 found.append(f"concurrency: {job} entered as one of {sorted(inside)}, and the limit is {limit}")
     return peak, found
+
+
+def check_cancellations(log: Iterable[Event]) -> list[str]:
+    """A job that began its shielded steps finished them, compensated, and did nothing else."""
+    actions: defaultdict[str, list[str]] = defaultdict(list)
+    for event in log:
+        actions[event.job].append(event.action)
+    return [
+        f"cancellation: {job} recorded {done}"
+        for job, done in actions.items()
+        if "debit" in done and done != ["enter", "debit", "credit", "leave"]
+    ]
 
 
 def check_times(log: Iterable[Event], earliest: dict[str, float], rate: tuple[int, float] | None) -> list[str]:

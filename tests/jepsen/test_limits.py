@@ -23,6 +23,9 @@ CANCELLED_RUNS_KEEP_THEIR_SLOTS = (
     ),
     Edit("kvstore.workflows.dispatching.gatekeeper:Gatekeeper._free_orphan", "if not (held :=", "if True or (held :="),
 )
+FAILURE_REPLACES_CANCELLATION = Edit(
+    "kvstore.workflows.engine.cancellation:CancellableTask._enforce", "elif not self._troubled:", "elif True:"
+)
 
 
 async def work(cluster):
@@ -75,8 +78,9 @@ def test_limits_hold_and_no_slot_leaks():
     [
         ((ONE_TOO_MANY, ONE_START_TOO_MANY), ["concurrency: keyed", "concurrency: overdue", "rate: "]),
         (CANCELLED_RUNS_KEEP_THEIR_SLOTS, ["leak: workflows/", "leak: keyed/a admitted"]),
+        ((FAILURE_REPLACES_CANCELLATION,), ["cancellation: "]),
     ],
-    ids=["over-admission", "leak"],
+    ids=["over-admission", "leak", "lost-cancellation"],
 )
 def test_a_broken_limit_is_detected(patches, expected):
     with all_applied(patches):
