@@ -58,6 +58,7 @@ nav:
       - recipes.md
       - queues.md
       - workflows.md
+      - workflows-schedules.md
       - workflows-sql.md
       - workflows-reference.md
       - workers.md

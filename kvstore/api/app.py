@@ -34,6 +34,7 @@ from kvstore.api.rest.leases import LeaseEndpoint
 from kvstore.api.rest.placement import PlacementEndpoint
 from kvstore.api.rest.ranges import RangeEndpoint
 from kvstore.api.rest.restore import RestoreEndpoint
+from kvstore.api.rest.schedules import ScheduleEndpoint
 from kvstore.api.rest.snapshots import SnapshotEndpoint
 from kvstore.api.rest.standby import StandbyEndpoint
 from kvstore.api.rest.tokens import TokenEndpoint
@@ -53,6 +54,7 @@ from kvstore.transport.peer_dialer import PLAINTEXT, PeerDialer
 _PATTERNS = {
     "{keyspace}/{key}": r"{keyspace:[^/]*}/{key:[\s\S]*}",  # a key may contain slashes and line breaks
     "workflows/{keyspace}/{id}": "workflows/{keyspace}/{id:[^/]+}",  # the default pattern excludes braces
+    "schedules/{keyspace}/{name}": "schedules/{keyspace}/{name:[^/]+}",
 }
 
 
@@ -107,6 +109,7 @@ def build_app(
         snapshots=SnapshotEndpoint(service, limits=limits, bodies=bodies, time_ms=admin.archives.time_ms),
         watch=WatchEndpoint(service, limits=limits, bodies=bodies, connections_max=connections_max),
         workflows=WorkflowEndpoint(service, ranges, limits=limits, bodies=bodies),
+        schedules=ScheduleEndpoint(service, ranges, limits=limits, bodies=bodies),
         backup=BackupEndpoint(
             service, admin.backups, metrics=metrics, node_name=node_name, cluster_id=cluster_id, dialer=dialer
         ),

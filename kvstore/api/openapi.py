@@ -24,7 +24,7 @@ from kvstore.base.policy_document import DURATION_SECONDS_MAX
 from kvstore.meta.archives import LOCATION_CHARS_MAX
 from kvstore.operations.leases import LEASE_PAGE_MAX
 from kvstore.operations.snapshots import SNAPSHOT_TTL_MS, SNAPSHOT_TTL_MS_MAX, SNAPSHOT_TTL_MS_MIN
-from kvstore.runs.limits import ID_BYTES_MAX, LIST_RUNS_MAX, NAME_BYTES_MAX
+from kvstore.runs.limits import ID_BYTES_MAX, LIST_RUNS_MAX, LIST_SCHEDULES_MAX, NAME_BYTES_MAX
 from kvstore.runs.records import STATUSES
 
 _ETAGS = r'^([*]|(W/)?"[^",]*"(, *(W/)?"[^",]*")*)$'
@@ -240,6 +240,13 @@ def _workflow_parameters() -> Json:
         ),
         "publishedName": _path("name", {**text, "maxLength": NAME_BYTES_MAX}, "The value's name, percent-encoded."),
         "runLimit": _query("limit", {**_POSITIVE, "maximum": LIST_RUNS_MAX}, "Maximum runs per page."),
+        "scheduleName": _path(
+            "name", {**text, "maxLength": NAME_BYTES_MAX}, "Schedule name, percent-encoded, including its slashes."
+        ),
+        "schedulePrefix": _query(
+            "prefix", {"type": "string", "maxLength": NAME_BYTES_MAX}, "Only schedules whose names begin with this."
+        ),
+        "scheduleLimit": _query("limit", {**_POSITIVE, "maximum": LIST_SCHEDULES_MAX}, "Maximum schedules per page."),
         "runForce": _query("force", {"type": "boolean"}, "Also delete an unfinished run, without compensation."),
         "retryForce": _query("force", {"type": "boolean"}, "Retry even if cleanup steps ran after the failure."),
         "runTrace": {

@@ -25,6 +25,7 @@ from kvstore.api.rest.openapi_schemas import BACKUP, JSON, MSGPACK, RAW, Json, r
 from kvstore.api.rest.placement import PlacementEndpoint
 from kvstore.api.rest.ranges import RangeEndpoint
 from kvstore.api.rest.restore import RestoreEndpoint
+from kvstore.api.rest.schedules import ScheduleEndpoint
 from kvstore.api.rest.snapshots import SnapshotEndpoint
 from kvstore.api.rest.standby import StandbyEndpoint
 from kvstore.api.rest.tokens import TokenEndpoint, whoami
@@ -58,6 +59,7 @@ class Endpoints:
     snapshots: SnapshotEndpoint
     watch: WatchEndpoint
     workflows: WorkflowEndpoint
+    schedules: ScheduleEndpoint
     backup: BackupEndpoint
     restore: RestoreEndpoint
     admin: AdminEndpoint
@@ -290,6 +292,25 @@ _WORKFLOWS = (
     Route("POST /v1/workflows/{keyspace}/{id}/retry", Need.GRANT, lambda api: api.workflows.retry, "retryRun",
           "Continue a failed or paused run.",
           _ok("RunRetried"), _WRITE, "keyspace runId retryForce timeout"),
+    Route("GET /v1/schedules/{keyspace}", Need.GRANT, lambda api: api.schedules.listing, "listSchedules",
+          "List one page of schedules, in order of name.",
+          _ok("SchedulePage"), _WRITE, "keyspace schedulePrefix scheduleLimit cursor timeout"),
+    Route("PUT /v1/schedules/{keyspace}/{name}", Need.GRANT, lambda api: api.schedules.put, "putSchedule",
+          "Create a schedule, or replace its definition. A paused one stays paused.",
+          {**_ok("ScheduleInfo"), "201": _ok("ScheduleInfo", "The schedule is new.")["200"]}, _WRITE,
+          "keyspace scheduleName timeout", body=_document("PutSchedule")),
+    Route("GET /v1/schedules/{keyspace}/{name}", Need.GRANT, lambda api: api.schedules.show, "showSchedule",
+          "Read a schedule with its input. Times are Unix seconds.",
+          _ok("ScheduleDetail"), _WRITE, "keyspace scheduleName timeout"),
+    Route("DELETE /v1/schedules/{keyspace}/{name}", Need.GRANT, lambda api: api.schedules.delete, "deleteSchedule",
+          "Delete a schedule, and leave its runs.",
+          _ok("ScheduleDeleted"), _WRITE, "keyspace scheduleName timeout"),
+    Route("POST /v1/schedules/{keyspace}/{name}/pause", Need.GRANT, lambda api: api.schedules.pause, "pauseSchedule",
+          "Start no more runs.",
+          _ok("ScheduleInfo"), _WRITE, "keyspace scheduleName timeout"),
+    Route("POST /v1/schedules/{keyspace}/{name}/resume", Need.GRANT, lambda api: api.schedules.resume, "resumeSchedule",
+          "Continue with the next tick.",
+          _ok("ScheduleInfo"), _WRITE, "keyspace scheduleName timeout"),
 )
 
 _CLUSTER = (

@@ -1,4 +1,4 @@
-"""Finds runs that make no progress, for `kvctl doctor`."""
+"""Finds runs and schedules that make no progress, for `kvctl doctor`."""
 
 from __future__ import annotations
 
@@ -7,13 +7,13 @@ import math
 from collections import Counter
 from typing import NamedTuple
 
-from kvstore.runs import census, queries
+from kvstore.runs import census, keys, queries
 from kvstore.runs.keys import PARTITIONS, ROOT, prefix_end
 from kvstore.runs.records import Run, try_decode
 from kvstore.runs.store import Store
 
 QUEUES_MAX = 100  # per index: one for each name and version that has keys in it
-_INDEXES = (b"due", b"first", b"future")
+_INDEXES = (b"due", b"fire", b"first", b"future")
 
 
 class Backlog(NamedTuple):
@@ -24,6 +24,7 @@ class Backlog(NamedTuple):
     oldest: list[Run]  # the first due run of each queue
     served: frozenset[str]  # the workflows of the registered workers
     all_queues: bool  # False if an index has more than QUEUES_MAX
+    ticks: tuple[tuple[str, int], ...] = ()  # the workflow and time of the first tick in each queue of schedules
 
 
 async def survey(store: Store, *, seconds: float = math.inf) -> Backlog:
@@ -38,8 +39,9 @@ async def survey(store: Store, *, seconds: float = math.inf) -> Backlog:
     indexed = counts.paused is not None and all(info.indexes for info in workers.values())
     paused, all_paused = (counts.paused or Counter(), True) if indexed else await _search(store, deadline)
     served = frozenset(name for info in workers.values() for name in info.workflows)
-    oldest, all_queues = [run for runs, _ in queues for run in runs], all(whole for _, whole in queues)
-    return Backlog(paused, all_paused, counts.at_gates, counts.at_steps, oldest, served, all_queues)
+    first, all_queues = [one for found, _ in queues for one in found], all(whole for _, whole in queues)
+    oldest, ticks = [one for one in first if isinstance(one, Run)], [one for one in first if isinstance(one, tuple)]
+    return Backlog(paused, all_paused, counts.at_gates, counts.at_steps, oldest, served, all_queues, tuple(ticks))
 
 
 async def _search(store: Store, deadline: float) -> tuple[Counter[str], bool]:
@@ -51,9 +53,9 @@ async def _search(store: Store, deadline: float) -> tuple[Counter[str], bool]:
     return paused, True
 
 
-async def _first_due(store: Store, prefix: bytes) -> tuple[list[Run], bool]:
-    """The first run of each queue, and whether those are all queues."""
-    runs = []
+async def _first_due(store: Store, prefix: bytes) -> tuple[list[Run | tuple[str, int]], bool]:
+    """The first run or tick of each queue, and whether those are all queues."""
+    found = []
     start: bytes | None = prefix
     end = prefix_end(prefix)
     for _ in range(QUEUES_MAX):
@@ -62,7 +64,7 @@ async def _first_due(store: Store, prefix: bytes) -> tuple[list[Run], bool]:
         page = await store.scan_page(start=start, end=end, limit=1, reverse=False)
         start = page.cursor
         for item in page.items:
-            if run := try_decode(Run, item.value):
-                runs.append(run)
+            if first := keys.parse_fire(item.key) or try_decode(Run, item.value):
+                found.append(first)
                 start = max(prefix_end(item.key.rsplit(b"/", 2)[0] + b"/"), item.key + b"\0")
-    return runs, start is None or start >= end
+    return found, start is None or start >= end

@@ -7,6 +7,10 @@ class RunNotFound(NotFound):
     """No run has this id: it was never started, or has been deleted."""
 
 
+class ScheduleNotFound(NotFound):
+    """No schedule has this name."""
+
+
 class RunConflict(Conflict):
     """The run's workflow or status does not allow the operation."""
 

@@ -27,7 +27,7 @@ workflows/steps/NAME/starts         GateState: the step's recent attempts
 workflows/steps/NAME/turn           empty; rewritten whenever a permit is taken or returned
 workflows/workers/WORKER            WorkerInfo, attached to the worker's lease
 
-The keys of the limits of workflows are in gates.py.
+The keys of the limits of workflows are in gates.py, and those of schedules in schedules.py.
 """
 
 from __future__ import annotations
@@ -49,10 +49,11 @@ PARTITIONS = 16
 
 _RESERVED = re.compile(rb"[\x00-\x1f\x7f%/{}]")
 _TIMED = re.compile(
-    rb"workflows/\d\d/(?:(?:due/[^/]+/[^/]+|expiry|future|gate|started|tag/[^/]+)/"
+    rb"workflows/\d\d/(?:(?:due/[^/]+/[^/]+|fire/[^/]+|expiry|future|gate|started|tag/[^/]+)/"
     rb"|first/[^/]+/[^/]+/\d{7})(\d{14})/([^/]+)"
 )
 _COUNTED = re.compile(rb"workflows/(?:\d\d/paused/([^/]+)|steps/([^/]+)/line/[^/]+)/[^/]+")
+_FIRE = re.compile(rb"workflows/\d\d/fire/([^/]+)/(\d{14})/([^/]+)")
 _HELD = re.compile(rb"workflows/\d\d/held/([^/]+)/([^/]+)")
 
 
@@ -108,6 +109,10 @@ def future_prefix(partition: int) -> bytes:
     return b"%s%02d/future/" % (ROOT, partition)
 
 
+def fire_prefix(partition: int, workflow: str | None = None) -> bytes:
+    return b"%s%02d/fire/%s" % (ROOT, partition, b"" if workflow is None else escape_name(workflow) + b"/")
+
+
 def reminder_prefix(partition: int) -> bytes:
     return b"%s%02d/gate/" % (ROOT, partition)
 
@@ -137,9 +142,16 @@ def worker_key(worker: str) -> bytes:
 
 
 def parse_timed(key: bytes) -> tuple[int, str] | None:
-    """The time and run id of a key that ends in TIME/ID. None for a foreign key."""
+    """The time and run id, or schedule name, of a key that ends in TIME/ID. None for a foreign key."""
     if (match := _TIMED.fullmatch(key)) and (run_id := unescape(match[2])):
         return int(match[1]), run_id
+    return None
+
+
+def parse_fire(key: bytes) -> tuple[str, int] | None:
+    """The workflow and time of a schedule's `fire` key. None for any other key."""
+    if (match := _FIRE.fullmatch(key)) and (workflow := unescape(match[1])) and unescape(match[3]):
+        return workflow, int(match[2])
     return None
 
 

@@ -150,7 +150,7 @@ async def list_runs(
     if not isinstance(limit, int) or not 0 < limit <= LIST_RUNS_MAX:
         raise Invalid(f"a page must have 1 to {LIST_RUNS_MAX} runs")
     tags = checked_tags(tags)
-    before = _parse_cursor(cursor) if cursor else b""
+    before = parse_cursor(cursor) if cursor else b""
     runs: list[RunInfo] = []
     for _ in range(LIST_ROUNDS_MAX):
         items, before = await _candidates(store, tags, before)
@@ -163,10 +163,10 @@ async def list_runs(
                     runs.append(info_of(run, store.time_corrections))
                 if len(runs) == limit:
                     more = before or items or item is not batch[-1]
-                    return RunPage(runs, _cursor(_place(item)) if more else None)
+                    return RunPage(runs, cursor_of(_place(item)) if more else None)
         if not before:
             return RunPage(runs, None)
-    return RunPage(runs, _cursor(before))
+    return RunPage(runs, cursor_of(before))
 
 
 async def pages(
@@ -219,16 +219,16 @@ async def _indexed(store: Store, item: Item) -> Run | None:
     return stored.run
 
 
-def _cursor(before: bytes) -> str:
+def cursor_of(before: bytes) -> str:
     return base64.urlsafe_b64encode(b"1:" + before).decode().rstrip("=")
 
 
-def _parse_cursor(cursor: str) -> bytes:
+def parse_cursor(cursor: str) -> bytes:
     try:
         before = base64.urlsafe_b64decode(cursor + "==")[2:]
     except (ValueError, TypeError):
         before = b""
-    if not before or _cursor(before) != cursor:
+    if not before or cursor_of(before) != cursor:
         raise Invalid("the cursor is malformed: pass the previous page's cursor unchanged")
     return before
 

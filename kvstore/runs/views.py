@@ -1,11 +1,14 @@
-"""What users see of a run, in Python and as JSON. Times are real times in Unix seconds, and payloads are decoded."""
+"""What users see of runs and schedules, in Python and as JSON.
+
+Times are real times in Unix seconds, and payloads are decoded.
+"""
 
 from __future__ import annotations
 
 import base64
 import math
 from datetime import datetime
-from typing import Any
+from typing import Any, Literal
 
 import msgspec
 
@@ -74,6 +77,32 @@ class RunDetail(RunInfo, kw_only=True):
 
 class RunPage(msgspec.Struct):
     runs: list[RunInfo]  # may be empty although more follow
+    cursor: str | None  # None = finished
+
+
+class ScheduleInfo(msgspec.Struct, kw_only=True):
+    name: str
+    workflow: str
+    cron: str
+    timezone: str
+    overlap: Literal["allow", "skip"]
+    priority: int
+    tags: dict[str, str]
+    paused: bool
+    created_at: float
+    updated_at: float  # by a caller, not by a tick
+    next_tick: float | None  # None while it is paused. In the past until a worker handles it
+    last_tick: float | None  # the last one that started a run
+    last_run: str | None  # that run's id
+    skipped: int  # ticks that came while the last run was unfinished
+
+
+class ScheduleDetail(ScheduleInfo, kw_only=True):
+    input: Any = None
+
+
+class SchedulePage(msgspec.Struct):
+    schedules: list[ScheduleInfo]  # may be empty although more follow
     cursor: str | None  # None = finished
 
 

@@ -1,4 +1,4 @@
-"""`Workflows`: starts, inspects and controls runs, from any process."""
+"""`Workflows`: starts, inspects and controls runs and schedules, from any process."""
 
 from __future__ import annotations
 
@@ -12,15 +12,16 @@ from msgspec.structs import replace
 from kvstore.client import Client, Invalid, KVError, Put, SyncTransaction, Transaction
 from kvstore.recipes.arguments import checked_timeout
 from kvstore.recipes.bridge import C, Recipe, bridged
-from kvstore.runs import control, envelope, queries, transitions
+from kvstore.runs import control, envelope, queries, schedule_control, transitions
 from kvstore.runs.keys import RunKeys
-from kvstore.runs.limits import LIST_RUNS_MAX, SIGNAL_BYTES_MAX
+from kvstore.runs.limits import LIST_RUNS_MAX, LIST_SCHEDULES_MAX, SIGNAL_BYTES_MAX
 from kvstore.runs.options import StartOptions
 from kvstore.runs.records import Run, Status
+from kvstore.runs.schedules import Definition, Overlap, ScheduleKeys
 from kvstore.runs.transitions import create, new_run
-from kvstore.runs.views import RunDetail, RunInfo, RunPage
+from kvstore.runs.views import RunDetail, RunInfo, RunPage, ScheduleDetail, ScheduleInfo, SchedulePage
 from kvstore.workflows import tracing
-from kvstore.workflows.client_types import typed_result, typed_start, typed_start_in
+from kvstore.workflows.client_types import typed_result, typed_schedule, typed_start, typed_start_in
 from kvstore.workflows.definitions import Duration, Workflow
 from kvstore.workflows.errors import RunCancelled, RunFailed, RunPaused
 from kvstore.workflows.outcomes import Ending, wait, wait_published
@@ -234,6 +235,69 @@ class Workflows(Recipe[C]):
         """
         return await control.delete(kv, id, now=await _stamp(kv, id), force=force)
 
+    @typed_schedule
+    @bridged
+    async def schedule(
+        self,
+        kv: Client,
+        name: str,
+        workflow: Workflow[..., Any] | str,
+        *args: Any,
+        cron: str,
+        timezone: str = "UTC",
+        overlap: Overlap = "allow",
+        priority: int = 0,
+        tags: Mapping[str, str] | None = None,
+    ) -> ScheduleInfo:
+        """Start a run with these arguments at each tick of `cron`, in `timezone`. Raises Invalid or PayloadError.
+
+        With `overlap="skip"`, a tick starts none while the schedule's last run is unfinished. Each run gets `priority`
+        and `tags`, and the highest version of the workflow that accepts the arguments.
+
+        If the name exists, this replaces its definition, and a paused schedule stays paused. So the call can be made
+        at every start-up, and repeated after an unknown outcome.
+        """
+        key = ScheduleKeys(name).record
+        run, arguments = self._prepare(workflow, args, None, StartOptions(priority, None, tags))
+        definition = Definition(run.name, cron, timezone, overlap, run.priority, run.tags, run.origin, run.noted)
+        now = await _time(kv, key)
+        return (await schedule_control.put(kv, name, definition, arguments, seed=run.nonce, now=now))[0]
+
+    @bridged
+    async def schedules(self, kv: Client, *, prefix: str = "", limit: int | None = None) -> builtins.list[ScheduleInfo]:
+        """Return the schedules whose names begin with `prefix`, in order of name. It is no snapshot.
+
+        A workflow's own `cron` is not among them.
+        """
+        return (await collect_schedules(kv, prefix, limit)).schedules
+
+    @bridged
+    async def schedules_page(
+        self, kv: Client, *, prefix: str = "", limit: int = 100, cursor: str | None = None
+    ) -> SchedulePage:
+        """Return one page of `schedules`, which may be empty. Continue with its `cursor` until that is None."""
+        return await schedule_control.list_page(kv, prefix=prefix, limit=limit, cursor=cursor)
+
+    @bridged
+    async def describe_schedule(self, kv: Client, name: str) -> ScheduleDetail:
+        """Return a schedule with its arguments. Raises ScheduleNotFound."""
+        return await schedule_control.describe(kv, name, decode=self._payloads.show)
+
+    @bridged
+    async def pause_schedule(self, kv: Client, name: str) -> ScheduleInfo:
+        """Start no more runs until `resume_schedule`. Those that have started continue. Raises ScheduleNotFound."""
+        return await schedule_control.set_paused(kv, name, True, now=await _time(kv, ScheduleKeys(name).record))
+
+    @bridged
+    async def resume_schedule(self, kv: Client, name: str) -> ScheduleInfo:
+        """Continue with the next tick. Those that passed during the pause start no run. Raises ScheduleNotFound."""
+        return await schedule_control.set_paused(kv, name, False, now=await _time(kv, ScheduleKeys(name).record))
+
+    @bridged
+    async def delete_schedule(self, kv: Client, name: str) -> bool:
+        """Delete a schedule, and return whether it existed. The runs that it has started remain, and continue."""
+        return await schedule_control.delete(kv, name)
+
     async def _start_time(self, kv: Client, workflow: object, run_id: str) -> int:
         """Invariant: a run that may have a limit is dated after the runs that this object has started before."""
         now, earliest = await _stamp(kv, run_id), self._latest_start + 1
@@ -281,6 +345,10 @@ class Workflows(Recipe[C]):
 
 
 async def _stamp(kv: Client, run_id: str) -> int:
+    return await _time(kv, RunKeys(run_id).record)
+
+
+async def _time(kv: Client, key: bytes) -> int:
     """The store's time. A new client has only the local clock, which lacks the offset of a corrected cluster.
 
     Its first estimate trails by the delay of a response, and could date a run before one that was started earlier. So
@@ -289,7 +357,7 @@ async def _stamp(kv: Client, run_id: str) -> int:
     if kv.knows_time:
         return int(kv.time() * 1000)
     local = kv.time()
-    await kv.get_record(RunKeys(run_id).record)
+    await kv.get_record(key)
     local, estimate = local + kv.time_corrections.last.offset_ms / 1000, kv.time()
     return int((local if 0 < local - estimate <= TRAILING_SECONDS_MAX else estimate) * 1000)
 
@@ -316,3 +384,16 @@ async def collect(
         runs += page.runs
         if (cursor := page.cursor) is None or len(runs) == limit:
             return RunPage(runs, cursor)
+
+
+async def collect_schedules(kv: Client, prefix: str, limit: int | None, cursor: str | None = None) -> SchedulePage:
+    """Read pages until there are `limit` schedules, or none are left."""
+    if limit is not None and (type(limit) is not int or limit < 1):
+        raise Invalid("the limit must be at least 1")
+    found: list[ScheduleInfo] = []
+    while True:
+        size = LIST_SCHEDULES_MAX if limit is None else min(LIST_SCHEDULES_MAX, limit - len(found))
+        page = await schedule_control.list_page(kv, prefix=prefix, limit=size, cursor=cursor)
+        found += page.schedules
+        if (cursor := page.cursor) is None or len(found) == limit:
+            return SchedulePage(found, cursor)

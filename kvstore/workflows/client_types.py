@@ -1,4 +1,4 @@
-"""The static types of `start`, `start_in` and `result`, which depend on both the client and the workflow.
+"""The static types of `start`, `start_in`, `result` and `schedule`, which depend on both the client and the workflow.
 
 A ParamSpec cannot be followed by the options, and a TypeVarTuple gives a literal such as `{"a": 1}` no expected type,
 so `start` has an overload with each. Nothing here has an effect at run time.
@@ -7,10 +7,12 @@ so `start` has an overload with each. Nothing here has an effect at run time.
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Coroutine, Mapping
-from typing import Any, Generic, ParamSpec, Protocol, TypedDict, TypeVar, TypeVarTuple, Unpack, cast, overload
+from typing import Any, Generic, ParamSpec, Protocol, Required, TypedDict, TypeVar, TypeVarTuple, Unpack, cast, overload
 
 from kvstore.client import Client, SyncClient, SyncTransaction, Transaction
 from kvstore.recipes.bridge import Recipe
+from kvstore.runs.schedules import Overlap
+from kvstore.runs.views import ScheduleInfo
 from kvstore.workflows.definitions import Duration, Workflow
 
 Args = TypeVarTuple("Args")
@@ -96,6 +98,23 @@ class _SyncResult(Protocol):
     def __call__(self, id: str, timeout: float | None = None, *, type: Any = None) -> Any: ...
 
 
+class ScheduleOptions(TypedDict, total=False):
+    cron: Required[str]
+    timezone: str
+    overlap: Overlap
+    priority: int
+    tags: Mapping[str, str] | None
+
+
+class _Schedule(Protocol[R_co]):
+    @overload
+    def __call__(
+        self, name: str, workflow: Callable[[*Args], Awaitable[Any]], *args: *Args, **options: Unpack[ScheduleOptions]
+    ) -> R_co: ...
+    @overload
+    def __call__(self, name: str, workflow: str, *args: Any, **options: Unpack[ScheduleOptions]) -> R_co: ...
+
+
 class _Method(Protocol[Async, Sync]):
     @overload
     def __get__(self, recipe: Recipe[Client], owner: type) -> Async: ...
@@ -113,3 +132,7 @@ def typed_start_in(method: object) -> _Method[_StartIn, _StartIn]:
 
 def typed_result(method: object) -> _Method[_Result, _SyncResult]:
     return cast(_Method[_Result, _SyncResult], method)
+
+
+def typed_schedule(method: object) -> _Method[_Schedule[Later[ScheduleInfo]], _Schedule[ScheduleInfo]]:
+    return cast(_Method[_Schedule[Later[ScheduleInfo]], _Schedule[ScheduleInfo]], method)

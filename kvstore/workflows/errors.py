@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from kvstore.runs.errors import RunConflict, RunNotFound, UnreadableRecord
+from kvstore.runs.errors import RunConflict, RunNotFound, ScheduleNotFound, UnreadableRecord
 from kvstore.runs.records import Failure
 
 __all__ = [
@@ -18,6 +18,7 @@ __all__ = [
     "RunFailed",
     "RunNotFound",
     "RunPaused",
+    "ScheduleNotFound",
     "UnreadableRecord",
     "WorkflowError",
 ]

@@ -62,6 +62,7 @@ class WorkerMetrics:
         self.expired = counter("expired_runs", "Finished runs deleted after their retention period.")
         self.cron_runs = counter("cron_runs", "Runs started by cron schedules.")
         self.cron_skipped = counter("cron_skipped", "Ticks skipped because the schedule's last run was unfinished.")
+        self.cron_delay = histogram("cron_delay_seconds", "Time from a schedule's tick until its run was created.")
         self.leases_lost = counter("leases_lost", "Times the worker lost its lease and abandoned its runs.")
         self.stuck_runs = counter("stuck_runs", "Times a run's code or async step blocked the event loop.", "workflow")
         self.abandoned_threads = gauge("abandoned_threads", "Threads still inside a step whose attempt has ended.")

@@ -11,7 +11,8 @@ from typing import Any, NoReturn, ParamSpec, TypeVar, cast, overload
 
 from kvstore.runs.keys import escape_name
 from kvstore.runs.limits import PUBLISHED_BYTES_MAX
-from kvstore.workflows.context import CURRENT
+from kvstore.runs.ticks import tick_of
+from kvstore.workflows.context import CURRENT, current
 from kvstore.workflows.definitions import Duration, Invocation, Step, seconds
 from kvstore.workflows.engine.replay import ContinueAsNew, running
 from kvstore.workflows.engine.scheduler import SignalTask
@@ -117,6 +118,14 @@ async def now() -> datetime:
     """The time in UTC, by the store's clock. A replay returns the same value."""
     entry = await running("now()").call("now", "", 0)
     return datetime.fromtimestamp(entry.started_at / 1000, UTC)
+
+
+def scheduled_time() -> datetime | None:
+    """In workflow code or a step: the tick that started the run, in UTC, however late the run is. None for other runs.
+
+    The tick is the end of the run's id, so a run that is started as `NAME@2030-01-31T09:00:00Z` has that time too.
+    """
+    return tick_of(current().run_id)
 
 
 async def patched(name: str) -> bool:

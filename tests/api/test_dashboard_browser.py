@@ -949,3 +949,48 @@ async def test_tags_filter_runs_and_published_values_stay_current(look: Looker) 
         assert await page.input_value("#runs-tag") == f"customer={text}"
         assert await page.is_hidden("#run-publications")
         await page.close()
+
+
+@pytest.mark.slow
+async def test_schedules_are_listed_paged_and_paused_where_allowed(look: Looker) -> None:
+    @workflow
+    async def digest(user: str) -> None: ...
+
+    async with secured(dashboard_writes=True) as api, api.cluster.client(token=token_of("root")) as kv:
+        runs, name = Workflows(kv), "a/<b>{ada}</b>"
+        await runs.schedule(name, digest, "ada", cron="* * * * * *", timezone="Europe/Paris", tags={"team": "mail"})
+        for number in range(30):
+            await runs.schedule(f"user-{number:02}", digest, "bo", cron="0 9 1 1 *")
+        page = await look.open(f"{api.cluster.endpoints[0]}/#/workflows")
+        page.set_default_timeout(POLL_PATIENCE_MS)
+        await log_in(page, token_of("reader"))
+        await page.click("#runs-switch")
+        await says(page, "#schedules td", name)
+        assert (await page.locator("#schedules tbody tr").count(), await page.is_hidden("#runs")) == (25, True)
+        assert await page.locator("#schedules button").count() == 0
+        await page.click("#runs-older")
+        await says(page, "#schedules td", "user-29")
+        await page.fill("#schedules-prefix", "nobody")
+        await page.press("#schedules-prefix", "Enter")
+        await says(page, "#runs-note", "No matching schedules")
+        await page.fill("#schedules-prefix", "")
+        await says(page, "#schedules td", name)
+        async with page.expect_event("load"):
+            await page.click("#logout")
+        await log_in(page, token_of("root"))
+        async with Worker(kv, [digest]):
+            for action, status in (("Pause", "paused"), ("Resume", "active")):
+                await page.get_by_role("button", name=f"{action} {name}").click()
+                await says(page, "#schedules tbody tr:first-child .pill", status)
+                assert (await runs.describe_schedule(name)).paused == (status == "paused")
+            last_run = page.locator('#schedules [data-label="Last run"] a')
+            await last_run.wait_for()
+            await runs.pause_schedule(name)
+            await says(page, "#schedules .pill", "paused")
+            await page.set_viewport_size(PHONE)
+            assert await page.evaluate("document.documentElement.scrollWidth <= innerWidth")
+            await last_run.click()
+            await says(page, "#run-facts", "completed")
+            await says(page, "#runs-title", f"schedule:{name}@")
+        await page.close()
+    look.complaints = [text for text in look.complaints if "status of 401" not in text]

@@ -148,6 +148,7 @@ CROSS_RULES = re.compile(
     "|specify either ttl or lease|the fencing token must|with a fence|(the|a) snapshot|cursor is not base64"
     "|the id in start differs|a report has only"
     "|specify either input or args|the payload cannot be stored|the .* bytes after escaping|.* cannot be a run id"
+    "|(invalid|the) cron expression|unknown time zone|.* cannot be a schedule name"
     "|(a|the|the value of) tag|there are [0-9]+ tags"
     "|(malformed body: )?(an etcd keyspace cannot|only an etcd keyspace has)"
     "|a transaction needs|malformed transaction: Invalid base64|pin requires revision|since requires the pin"

@@ -148,3 +148,24 @@ async def test_the_count_stays_exact_beside_an_older_release(cluster, kv, runs):
         await runs.retry("before")
         await kv.put(RunKeys("before").paused("job"), b"")  # as an older client leaves it
         assert await paused() == 1
+
+
+@simulated
+async def test_late_schedules(cluster, kv, runs):
+    async def findings(later):
+        gathered = evidence()
+        gathered.backlog = await backlog.survey(kv)
+        gathered.observed.beat = {**gathered.observed.beat, "at_ms": (kv.time() + later) * 1000}
+        return [(one.check, one.what.partition(" in ")[0], one.why[:15]) for one in diagnose(gathered)]
+
+    for number in range(40):
+        await runs.schedule(f"s{number}", "gone", cron="* * * * * *")
+    for name in ("served", "paused"):
+        await runs.schedule(name, name, cron="* * * * * *")
+    await runs.pause_schedule("paused")
+    await kv.put(worker_key("older"), encode(WorkerInfo(["served"])))
+    assert len((await backlog.survey(kv)).ticks) <= 16 + 1  # one key of each queue is read
+    unserved = ("schedules_late", "schedules of 'gone'", "no worker serve")
+    assert await findings(30) == []
+    assert await findings(120) == [unserved]
+    assert await findings(600) == [unserved, ("schedules_late", "schedules of 'served'", "their workers a")]

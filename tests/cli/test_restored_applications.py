@@ -8,11 +8,14 @@ import pytest
 
 from kvstore.client import Transaction
 from kvstore.recipes import Lock, LockTimeout, Queue
-from kvstore.runs.keys import RunKeys
+from kvstore.runs.keys import RunKeys, parse_timed
 from kvstore.runs.records import Run, decode
 from kvstore.workflows import Worker, Workflows, continue_as_new, current, step, wait_signal, workflow
 from kvstore.workflows.dispatching.cron import Cron
+from kvstore.workflows.dispatching.head import Due
+from kvstore.workflows.dispatching.schedules import Schedules
 from kvstore.workflows.metrics import WorkerMetrics
+from kvstore.workflows.values.payload import PLAIN
 from tests.cli.rewinds import keyspace as keyspace
 from tests.cli.rewinds import moment
 
@@ -145,3 +148,30 @@ def test_a_restored_lock_is_taken_until_its_lease_ends_and_tokens_rise(keyspace,
     kv.revoke_lease(lease.id)
     with Lock(kv, "job", ttl=600, timeout=30) as lock:
         assert lock.token > last_token
+
+
+@pytest.mark.slow
+def test_a_restored_schedule_ticks_again_with_its_former_keys(keyspace, backed_up):
+    def fire(space, hours):
+        """Handle the schedule's key as a worker would, that many hours from its tick."""
+
+        async def run(kv):
+            (key,) = [item.key async for item in kv.scan(prefix="workflows/") if b"/fire/" in item.key]
+            time, name = parse_timed(key)
+            schedules = Schedules(kv, {"child": {1: child}}, WorkerMetrics(), PLAIN)
+            await schedules.fire(Due(key, time + hours * 3_600_000, name, b""))
+
+        space.kv.run(run)
+        run_id = Workflows(space.kv).describe_schedule("s").last_run
+        return run_id, decode(Run, space.kv.get(RunKeys(run_id).record)).nonce
+
+    space, unrelated = keyspace(), keyspace()
+    for one in (space, unrelated):
+        Workflows(one.kv).schedule("s", child, cron="0 0 1 1 *")
+    Workflows(space.kv).schedule("paused", child, cron="* * * * *")
+    Workflows(space.kv).pause_schedule("paused")
+    restore = backed_up(space)
+    (run_id, nonce), copy = fire(space, 1), restore()
+    assert [one.paused for one in Workflows(copy.kv).schedules()] == [True, False]
+    assert fire(copy, 2) == (run_id, nonce)
+    assert fire(unrelated, 1)[1] != nonce

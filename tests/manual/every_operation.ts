@@ -130,6 +130,14 @@ async function workflows() {
   await ok(kv.POST("/v1/workflows/{keyspace}/{id}/cancel", run));
   await ok(kv.GET("/v1/workflows/{keyspace}/{id}", run));
   await ok(kv.DELETE("/v1/workflows/{keyspace}/{id}", { params: { ...run.params, query: { force: true } } }));
+
+  const name = "digests/ada", schedule = { params: { path: { keyspace, name } } };
+  await ok(kv.PUT("/v1/schedules/{keyspace}/{name}", { ...schedule, body: { workflow: "digest", cron: "0 9 * * *", input: "ada" } }));
+  assert.equal((await ok(kv.GET("/v1/schedules/{keyspace}", { params: { ...space.params, query: { prefix: "digests/" } } }))).schedules[0].name, name);
+  assert.equal((await ok(kv.POST("/v1/schedules/{keyspace}/{name}/pause", schedule))).paused, true);
+  await ok(kv.POST("/v1/schedules/{keyspace}/{name}/resume", schedule));
+  assert.deepEqual((await ok(kv.GET("/v1/schedules/{keyspace}/{name}", schedule))).input, ["ada"]);
+  assert.equal((await ok(kv.DELETE("/v1/schedules/{keyspace}/{name}", schedule))).deleted, true);
 }
 
 async function cluster() {

@@ -30,6 +30,7 @@ OWN_CLUSTER |= {page for page, text in PAGES.items() if re.search(r"^(scp|ssh) "
 GUIDES = (
     "index.md",
     "workflows.md",
+    "workflows-schedules.md",
     "workflows-sql.md",
     "workers.md",
     "queues.md",

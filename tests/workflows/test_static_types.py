@@ -1,4 +1,4 @@
-"""What a type checker makes of `start`, `start_in` and `result`. It also reports an `ignore` that is not needed."""
+"""What a type checker makes of `start`, `start_in`, `result` and `schedule`. It also reports a needless `ignore`."""
 
 import subprocess
 import sys
@@ -21,9 +21,13 @@ def blocking(runs: Workflows[SyncClient]) -> None:
     assert_type(runs.result(runs.start(double, 1, {"a": 1})), int)
     assert_type(runs.result(runs.start("double", 1), type=list[int]), list[int])
     runs.start(double, "one", id="a")  # type: ignore
+    assert_type(runs.schedule("s", double, 1, cron="0 9 * * *", overlap="skip").paused, bool)
+    runs.schedule("s", double, "one", cron="0 9 * * *")  # type: ignore
+    runs.schedule("s", "double", 1)  # type: ignore
 
 async def asynchronous(runs: Workflows[Client], txn: Transaction) -> None:
     assert_type(await runs.result(await runs.start_in(txn, double, 1)), int)
+    assert_type((await runs.schedule("s", "double", 1, cron="0 9 * * *")).next_tick, float | None)
     await runs.start(double)  # type: ignore
     await runs.start_in(txn, double, "one")  # type: ignore
 """

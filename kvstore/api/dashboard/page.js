@@ -76,7 +76,7 @@ function focusSearch() {
   if (view.name === "workflows") goToRuns({ run: "" });
   if (view.name !== "keys") openView();
   if (view.name === "workflows") showRuns();
-  byId({ shards: "find", keys: "prefix", workflows: "runs-id" }[view.name]).focus();
+  byId({ shards: "find", keys: "prefix", workflows: runs.query.list ? "schedules-prefix" : "runs-id" }[view.name]).focus();
 }
 
 const turn = (step) => (view.name === "workflows" ? turnRunsPage(step) : turnPage(step));

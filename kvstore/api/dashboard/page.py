@@ -35,6 +35,7 @@ SCRIPTS = (
     "runs.js",
     "run_timeline.js",
     "run_actions.js",
+    "schedules.js",
     "page.js",
 )
 _SCRIPT = '(() => {\n"use strict";\nconst WARN = %s;\n%s\n})();\n'

@@ -2,7 +2,7 @@
    It polls, because a watch on all runs would carry every journal write of the keyspace.
    Invariant: one request is in flight at most, and only while the view is visible. */
 const RUNS_PER_PAGE = 25, RUN_REFRESH_MS = 1_000, RUNS_REFRESH_MS = 2_000, RUNS_TIMEOUT_MS = 10_000;
-const RUN_FIELDS = ["keyspace", "status", "name", "tag", "cursor", "run"];
+const RUN_FIELDS = ["keyspace", "status", "name", "tag", "cursor", "run", "list", "prefix"];
 const RUN_LEVELS = { running: "active", paused: "warning", retrying: "warning", rejected: "warning", completed: "good", failed: "bad" };
 /* `query` mirrors the address. `newer` maps a page's cursor to that of the page before it. */
 const runs = { query: {}, path: "", data: null, problem: null, poll: null, newer: new Map() };
@@ -17,7 +17,7 @@ const queryText = (fields) => new URLSearchParams(Object.entries(fields).filter(
 const runsAddress = (changes) => `#/workflows?${queryText({ ...runs.query, keyspace: runsKeyspace(), ...changes })}`;
 const runLink = (id) => el("a", { class: "key", href: runsAddress({ run: id }), title: id }, id);
 const tagLinks = (run) => Object.entries(run.tags ?? {}).map((pair) => pair.join("="))
-  .map((tag) => el("a", { class: "tag", href: runsAddress({ tag, run: "", cursor: "" }), title: tag }, tag));
+  .map((tag) => el("a", { class: "tag", href: runsAddress({ tag, run: "", cursor: "", list: "", prefix: "" }), title: tag }, tag));
 const goToRuns = (changes) => { location.hash = runsAddress(changes); };
 
 /* The keyspaces whose runs the caller may read. */
@@ -29,15 +29,18 @@ const runsKeyspace = () => runs.query.keyspace || runKeyspaces()[0];
 
 function openRuns(fields) {
   runs.query = Object.fromEntries(RUN_FIELDS.map((name) => [name, fields.get(name) ?? ""]));
+  if (runs.query.run || runs.query.list !== "schedules") runs.query.list = "";
   if (!runs.query.cursor) runs.newer.clear();
   byId("runs-status").value = runs.query.status;
   byId("runs-name").value = runs.query.name;
   byId("runs-tag").value = runs.query.tag;
+  byId("schedules-prefix").value = runs.query.prefix;
 }
 
 /* The request for the current address, or "" while there is none to make. */
 function runsPath() {
   if (!runKeyspaces().length) return "";
+  if (runs.query.list) return `${schedulesBase()}?${queryText({ prefix: runs.query.prefix, cursor: runs.query.cursor, limit: RUNS_PER_PAGE })}`;
   const { run, status, name, tag, cursor } = runs.query, base = `/v1/workflows/${encodeURIComponent(runsKeyspace())}`;
   return run ? `${base}/${encodeURIComponent(run)}` : `${base}?${queryText({ status, name, tag, cursor, limit: RUNS_PER_PAGE })}`;
 }
@@ -94,6 +97,11 @@ function showRunList(page) {
   });
   const names = [...new Set(page?.runs.map((run) => run.name))].sort();
   fill(byId("runs-names"), JSON.stringify(names), () => names.map((name) => el("option", { value: name })));
+}
+
+function showRunsPages(page) {
+  setText(byId("runs-newer"), runs.query.list ? "‹ Previous" : "‹ Newer");
+  setText(byId("runs-older"), runs.query.list ? "Next ›" : "Older ›");
   byId("runs-newer").disabled = !runs.query.cursor;
   byId("runs-older").disabled = !page?.cursor;
   byId("runs-pages").hidden = Boolean(runs.query.run) || !(runs.query.cursor || page?.cursor);
@@ -103,6 +111,7 @@ function runsNote() {
   const { path, data, problem, query } = runs;
   if (!path && ownGrants()) return "Runs are shown only with a grant that covers the prefix workflows/ of a keyspace.";
   if (!data) return problem ? "" : "Loading…";
+  if (query.list) return schedulesNote(data);
   if (query.run || data.runs.length) return "";
   if (data.cursor) return "No matching runs so far. Select Older to continue.";
   if (query.cursor) return "No older runs.";
@@ -118,13 +127,20 @@ function showRuns() {
   if (path && !runs.poll) pollRuns();
   const { data, problem, query } = runs, keyspace = runsKeyspace(), names = [...new Set([...runKeyspaces(), keyspace])];
   fill(byId("runs-keyspace"), `${keyspace} ${names}`, () => names.map((name) => el("option", { selected: name === keyspace }, name)));
-  byId("runs-filter").hidden = byId("runs-open").hidden = !path || Boolean(query.run);
+  byId("runs-filter").hidden = byId("runs-switch").hidden = !path || Boolean(query.run);
+  byId("runs-open").hidden = !path || Boolean(query.run || query.list);
+  for (const id of ["runs-status", "runs-name", "runs-tag"]) byId(id).hidden = Boolean(query.list);
+  byId("schedules-prefix").hidden = !query.list;
+  byId("runs-switch").href = `#/workflows?${queryText({ keyspace, list: query.list ? "" : "schedules" })}`;
+  setText(byId("runs-switch"), query.list ? "Runs" : "Schedules");
   const back = runsAddress({ run: "" });
   fill(byId("runs-title"), `${back} ${query.run}`, () => (query.run && path
-    ? [el("a", { href: back }, `Runs in ${keyspace}`), " / ", el("bdi", { class: "key" }, query.run)] : ["Runs"]));
+    ? [el("a", { href: back }, `Runs in ${keyspace}`), " / ", el("bdi", { class: "key" }, query.run)] : [query.list ? "Schedules" : "Runs"]));
   setText(byId("runs-problem"), !problem ? "" : data ? `Cannot refresh: ${problem}. The data below is out of date.` : `Cannot load: ${problem}.`);
   setText(byId("runs-note"), runsNote());
-  showRunList(query.run ? null : data);
+  showRunList(query.run || query.list ? null : data);
+  showSchedules(query.list ? data : null);
+  showRunsPages(query.run ? null : data);
   showRun(query.run ? data : null);
   showRunActions(query.run ? data : null);
 }
@@ -138,11 +154,11 @@ function turnRunsPage(step) {
 
 function filterRuns(event) {
   event.preventDefault();
-  goToRuns({ keyspace: byId("runs-keyspace").value, status: byId("runs-status").value, name: byId("runs-name").value, tag: byId("runs-tag").value, cursor: "" });
+  goToRuns({ keyspace: byId("runs-keyspace").value, status: byId("runs-status").value, name: byId("runs-name").value, tag: byId("runs-tag").value, prefix: byId("schedules-prefix").value, cursor: "" });
 }
 
 byId("runs-filter").addEventListener("change", filterRuns);
-for (const field of [byId("runs-name"), byId("runs-tag")]) {
+for (const field of [byId("runs-name"), byId("runs-tag"), byId("schedules-prefix")]) {
   field.addEventListener("input", (event) => { if (!field.value) filterRuns(event); });
   field.addEventListener("keydown", (event) => { if (event.key === "Enter") filterRuns(event); }); // a form with two fields and no button does not submit
 }

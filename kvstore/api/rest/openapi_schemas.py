@@ -8,7 +8,7 @@ from typing import Any
 import msgspec
 
 from kvstore.api.rest.openapi_documents import REFERENCE, administrative_schemas
-from kvstore.api.rest.run_documents import SignalRun, StartRun
+from kvstore.api.rest.run_documents import PutSchedule, SignalRun, StartRun
 from kvstore.api.rest.txn_document import NUMBERS, OPERATORS
 from kvstore.base.errors import REASONS, Code, Retry
 from kvstore.base.limits import LONG_KEY_BYTES_MAX, TTL_MS_MAX, TXN_OPERATIONS_MAX, Limits
@@ -17,7 +17,7 @@ from kvstore.base.site import SiteChange
 from kvstore.meta.archives import ArchiveReport, RestoredFrom
 from kvstore.meta.desired_state import FACTOR_PREFIX
 from kvstore.meta.settings import Thresholds
-from kvstore.runs.views import RunDetail, RunPage
+from kvstore.runs.views import RunDetail, RunPage, ScheduleDetail, SchedulePage
 
 Json = dict[str, Any]
 
@@ -123,13 +123,14 @@ def _struct_schemas(*structs: type[msgspec.Struct]) -> Json:
 def _workflow_schemas() -> Json:
     flag = {"type": "boolean"}
     return {
-        **_struct_schemas(StartRun, SignalRun, RunPage, RunDetail),
+        **_struct_schemas(StartRun, SignalRun, RunPage, RunDetail, PutSchedule, SchedulePage, ScheduleDetail),
         "RunStarted": _object({"id": _TEXT, "created": flag}),
         "RunSignalled": _object({"id": _TEXT, "signal_id": _TEXT, "created": flag}),
         "RunCancelled": _object({"id": _TEXT, "cancel_requested": flag}),
         "RunPublished": _object({"id": _TEXT, "status": _TEXT, "name": _TEXT, "value": {}}),
         "RunRetried": _object({"id": _TEXT}),
         "RunDeleted": _object({"id": _TEXT, "deleted": flag}),
+        "ScheduleDeleted": _object({"name": _TEXT, "deleted": flag}),
     }
 
 

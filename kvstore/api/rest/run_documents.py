@@ -1,4 +1,4 @@
-"""The request and response documents of /v1/workflows."""
+"""The request and response documents of /v1/workflows and /v1/schedules."""
 
 from __future__ import annotations
 
@@ -12,6 +12,7 @@ from kvstore.base.errors import Invalid, NotFound
 from kvstore.runs import envelope, json_numbers, records
 from kvstore.runs.keys import RunKeys
 from kvstore.runs.limits import (
+    CRON_CHARACTERS_MAX,
     DELAY_SECONDS_MAX,
     ID_BYTES_MAX,
     NAME_BYTES_MAX,
@@ -23,7 +24,9 @@ from kvstore.runs.limits import (
 )
 from kvstore.runs.options import StartOptions
 from kvstore.runs.queries import describe
+from kvstore.runs.schedules import Definition, Overlap
 from kvstore.runs.store import Store, require
+from kvstore.runs.tags import checked_tags
 from kvstore.runs.views import to_json, value_of
 
 DECODED_BYTES_MAX = 2 * PAYLOAD_BYTES_MAX  # the input and result come first, so they always fit
@@ -49,10 +52,27 @@ class StartRun(msgspec.Struct, forbid_unknown_fields=True):
         return StartOptions(self.priority, self.delay, self.tags)
 
     def payload(self) -> bytes:
-        if self.input is not msgspec.UNSET and self.args is not msgspec.UNSET:
-            raise Invalid("specify either input or args")
-        args = self.args or [] if self.input is msgspec.UNSET else [self.input]
-        return envelope.as_input(_payload(args, PAYLOAD_BYTES_MAX))
+        return _input(self.input, self.args)
+
+
+class PutSchedule(msgspec.Struct, forbid_unknown_fields=True):
+    """`cron` has five fields, or six with seconds first. `input`, `args`, `priority` and `tags` apply to each run."""
+
+    workflow: Name
+    cron: Annotated[str, msgspec.Meta(max_length=CRON_CHARACTERS_MAX, examples=["0 9 * * MON-FRI"])]
+    timezone: Annotated[str, msgspec.Meta(max_length=CRON_CHARACTERS_MAX)] = "UTC"
+    overlap: Overlap = "allow"
+    input: Any = msgspec.UNSET
+    args: list[Any] | msgspec.UnsetType = msgspec.UNSET
+    priority: Annotated[int, msgspec.Meta(ge=-PRIORITY_MAX, le=PRIORITY_MAX)] = 0
+    tags: Annotated[dict[Name, TagValue], msgspec.Meta(max_length=TAGS_MAX)] = {}
+
+    def definition(self) -> Definition:
+        tags = checked_tags(self.tags)
+        return Definition(self.workflow, self.cron, self.timezone, self.overlap, self.priority, tags, noted=True)
+
+    def payload(self) -> bytes:
+        return _input(self.input, self.args)
 
 
 class SignalRun(msgspec.Struct, forbid_unknown_fields=True):
@@ -65,6 +85,12 @@ class SignalRun(msgspec.Struct, forbid_unknown_fields=True):
 
     def payload(self) -> bytes:
         return _payload(self.value, SIGNAL_BYTES_MAX)
+
+
+def _input(only: Any, args: list[Any] | msgspec.UnsetType) -> bytes:
+    if only is not msgspec.UNSET and args is not msgspec.UNSET:
+        raise Invalid("specify either input or args")
+    return envelope.as_input(_payload(args or [] if only is msgspec.UNSET else [only], PAYLOAD_BYTES_MAX))
 
 
 def _payload(value: Any, limit: int) -> bytes:

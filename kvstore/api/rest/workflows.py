@@ -6,67 +6,37 @@ Invariant: runs are read and written as the caller, so these routes allow nothin
 from __future__ import annotations
 
 import secrets
-from typing import TypeVar, cast
 
 from aiohttp import web
 from msgspec.structs import replace
 
-from kvstore.api.http.body import BodyReader, decode_document
 from kvstore.api.http.encoding import document
 from kvstore.api.http.identity import caller_of
 from kvstore.api.rest.arguments import (
-    IDEMPOTENCY_HEADER,
-    decode_name,
     decode_percent,
     flag_in,
     integer_in,
-    query_of,
     segment_of,
     session_of,
-    timeout_of,
 )
-from kvstore.api.rest.conditions import refuse_conditions
-from kvstore.api.rest.ranges import RangeEndpoint
 from kvstore.api.rest.run_documents import SignalRun, StartRun, detail_document, published_document
-from kvstore.api.rest.run_store import RunStore
-from kvstore.base.clock import SystemClock
+from kvstore.api.rest.run_requests import PAGE_DEFAULT, RunRequests, refuse_idempotency_key, text_of
 from kvstore.base.errors import Invalid
-from kvstore.base.limits import MIB, STAMP_AHEAD_MS_MAX, Limits
 from kvstore.base.time_corrections import UNCORRECTED
-from kvstore.meta.policy import Access
-from kvstore.runs import control, json_numbers, queries, traces
-from kvstore.runs.keys import ROOT, prefix_end
+from kvstore.runs import control, queries, traces
 from kvstore.runs.limits import LIST_RUNS_MAX
 from kvstore.runs.records import Run
 from kvstore.runs.tags import parse_tags
 from kvstore.runs.transitions import new_run
 from kvstore.runs.views import to_json
-from kvstore.service.protocol import DataService
-
-PAGE_DEFAULT = 100
-BODY_BYTES_MAX = MIB  # JSON is larger than the stored payload
-
-_T = TypeVar("_T")
 
 
-class WorkflowEndpoint:
-    def __init__(self, service: DataService, ranges: RangeEndpoint, *, limits: Limits, bodies: BodyReader) -> None:
-        self._service = service
-        self._ranges = ranges
-        self._limits = limits
-        self._bodies = bodies
-
-    def _now(self) -> int:
-        """The time that workers go by. It trails a little, so the local clock is used if it confirms that."""
-        local = SystemClock().wall_ms() + self._service.time_corrections.last.offset_ms
-        stamp = self._service.stamp_ms()
-        return local if 0 < local - stamp <= STAMP_AHEAD_MS_MAX else stamp
-
+class WorkflowEndpoint(RunRequests):
     async def listing(self, request: web.Request) -> web.Response:
         texts: list[bytes] = []
         store, query = self._begin(request, "read", "status", "name", "tag", "cursor", "limit", tag=texts)
-        tags = parse_tags(_text(text, "tag") for text in texts)
-        filters = {name: _text(query[name], name) for name in ("status", "name", "cursor") if name in query}
+        tags = parse_tags(text_of(text, "tag") for text in texts)
+        filters = {name: text_of(query[name], name) for name in ("status", "name", "cursor") if name in query}
         limit = integer_in(query, "limit", PAGE_DEFAULT, low=1, high=LIST_RUNS_MAX)
         return document(request, to_json(await queries.list_runs(store, tags=tags, limit=limit, **filters)))
 
@@ -76,7 +46,7 @@ class WorkflowEndpoint:
 
     async def published(self, request: web.Request) -> web.Response:
         store, _ = self._begin(request, "read")
-        name = _text(decode_percent(segment_of(request, 6), "name"), "name")
+        name = text_of(decode_percent(segment_of(request, 6), "name"), "name")
         return document(request, await published_document(store, _run_id(request), name))
 
     async def start(self, request: web.Request) -> web.Response:
@@ -108,7 +78,7 @@ class WorkflowEndpoint:
 
     async def retry(self, request: web.Request) -> web.Response:
         store, query = self._begin(request, "write", "force")
-        _refuse_idempotency_key(request)
+        refuse_idempotency_key(request, "read the run")
         await self._bodies.require_empty(request)
         run_id = _run_id(request)
         with store.several_writes():
@@ -117,7 +87,7 @@ class WorkflowEndpoint:
 
     async def delete(self, request: web.Request) -> web.Response:
         store, query = self._begin(request, "write", "force")
-        _refuse_idempotency_key(request)
+        refuse_idempotency_key(request, "read the run")
         await self._bodies.require_empty(request)
         run_id = _run_id(request)
         with store.several_writes():
@@ -129,41 +99,11 @@ class WorkflowEndpoint:
         parent, states = request.headers.get("traceparent", ""), request.headers.getall("tracestate", ())
         return body.options().apply(replace(run, trace=traces.from_headers(parent, ",".join(states))))
 
-    def _begin(
-        self, request: web.Request, access: Access, *parameters: str, **repeated: list[bytes]
-    ) -> tuple[RunStore, dict[str, bytes]]:
-        keyspace = decode_name(segment_of(request, 3), "keyspace")
-        query = query_of(request, frozenset({*parameters, "timeout_ms"}), repeated)
-        if access == "write":
-            refuse_conditions(request)
-        service = self._service.acting_for(caller_of(request))
-        service.check_range(keyspace, access, ROOT, prefix_end(ROOT))
-        return RunStore(service, self._ranges, keyspace, timeout_of(request, query, self._limits)), query
-
-    async def _body(self, request: web.Request, kind: type[_T]) -> _T:
-        data = await self._bodies.read(request, BODY_BYTES_MAX, "body")
-        body = decode_document(
-            data, request.content_type, "body", json=kind, packed=kind, float_hook=json_numbers.parse
-        )
-        return cast(_T, body)
-
 
 def _default_id(request: web.Request) -> str:
     """The id of a new run or signal. With an Idempotency-Key, every node derives the same one for a caller."""
     return session_of(request, f"workflows/{caller_of(request).name}", UNCORRECTED).id.hex() or secrets.token_hex(16)
 
 
-def _refuse_idempotency_key(request: web.Request) -> None:
-    if IDEMPOTENCY_HEADER in request.headers:
-        raise Invalid(f"this request does not support {IDEMPOTENCY_HEADER}; after an unknown outcome, read the run")
-
-
 def _run_id(request: web.Request) -> str:
-    return _text(decode_percent(segment_of(request, 4), "run id"), "run id")
-
-
-def _text(data: bytes, what: str) -> str:
-    try:
-        return data.decode()
-    except UnicodeDecodeError:
-        raise Invalid(f"the {what} is not UTF-8") from None
+    return text_of(decode_percent(segment_of(request, 4), "run id"), "run id")

@@ -2,44 +2,29 @@
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator, Callable
-from contextlib import asynccontextmanager, suppress
+from collections.abc import Callable
+from contextlib import suppress
 from typing import TYPE_CHECKING, Any
 
 import click
-import msgspec
 
-from kvstore.base.errors import Invalid, KVError
+from kvstore.base.errors import KVError
 from kvstore.cli.coordination.workflows_bulk import Action, Selection, change_runs
+from kvstore.cli.coordination.workflows_schedules import schedules
+from kvstore.cli.coordination.workflows_shared import connect, parse_json, print_outcome, tag_option, warn_unserved
 from kvstore.cli.coordination.workflows_text import print_run, print_runs
 from kvstore.cli.durations import parse_delay
 from kvstore.cli.records import print_value
-from kvstore.cli.render import note, print_json, warn
+from kvstore.cli.render import note, print_json
 from kvstore.cli.target import Target, kvctl_command
-from kvstore.remote import failure
 from kvstore.remote.failure import CommandFailed
-from kvstore.runs import control, json_numbers, queries, store, views
-from kvstore.runs.errors import RunConflict, RunNotFound, UnreadableRecord
+from kvstore.runs import control, store, views
 from kvstore.runs.records import FINISHED, STATUSES
-from kvstore.runs.tags import parse_tags
 
 if TYPE_CHECKING:
     from kvstore.client import Client
-    from kvstore.workflows.client import Workflows
 
 id_argument = click.argument("run_id", metavar="ID")
-
-
-def tag_option(text: str) -> Callable[[Callable[..., Any]], Callable[..., Any]]:
-    def parse(_context: click.Context, _option: click.Parameter, texts: tuple[str, ...]) -> dict[str, str]:
-        try:
-            return parse_tags(texts)
-        except Invalid as error:
-            raise click.BadParameter(error.message) from None
-
-    return click.option(
-        "--tag", "tags", metavar="NAME=VALUE", multiple=True, callback=parse, help=f"{text} Repeatable."
-    )
 
 
 def selection_options(command: Callable[..., Any]) -> Callable[..., Any]:
@@ -55,14 +40,6 @@ def selection_options(command: Callable[..., Any]) -> Callable[..., Any]:
     return command
 
 
-def parse_json(text: str) -> list[Any]:
-    """The value in a list, so that `null` differs from a missing option."""
-    try:
-        return [msgspec.json.Decoder(float_hook=json_numbers.parse).decode(text)]
-    except (ValueError, msgspec.DecodeError, RecursionError) as error:
-        raise ValueError(f"""{error}. A string needs double quotes, as in '"text"'""") from None
-
-
 @click.group(
     epilog='\b\nExample:\n  kvctl workflows start order --id order-17 --input \'{"item": "book"}\'\n'
     "  kvctl workflows signal order-17 approved --input true\n  kvctl workflows show order-17 --wait"
@@ -72,6 +49,9 @@ def workflows() -> None:
 
     `kvstore worker MODULE` executes them.
     """
+
+
+workflows.add_command(schedules)
 
 
 @workflows.command()
@@ -87,7 +67,7 @@ async def start(target: Target, name: str, run_id: str | None, arguments: list[A
 
     Exits with 4 if the id belongs to another workflow.
     """
-    async with _connect(target) as (client, runs):
+    async with connect(target) as (client, runs):
         run_id = await runs.start(name, *arguments or (), id=run_id, **options)
         if target.json:
             print_json({"id": run_id, "name": name})
@@ -109,7 +89,7 @@ async def list_runs(
     """List runs, newest first."""
     from kvstore.workflows.client import collect
 
-    async with _connect(target) as (client, _):
+    async with connect(target) as (client, _):
         page = await collect(client, status, name, limit, cursor, tags)
     if target.json:
         print_json(views.to_json(page))
@@ -130,7 +110,7 @@ async def show(target: Target, run_id: str, waits: bool) -> None:
     """
     from kvstore.workflows.outcomes import wait
 
-    async with _connect(target) as (client, runs):
+    async with connect(target) as (client, runs):
         run = await runs.describe(run_id)
         await _warn_without_worker(target, client, run_id, waits=waits)
         if waits:
@@ -170,9 +150,9 @@ async def signal(
     if start_input and start is None:
         raise click.UsageError("--start-input needs --start")
     new = None if start is None else (start, *(start_input or ()))
-    async with _connect(target) as (client, runs):
+    async with connect(target) as (client, runs):
         sent = await runs.signal(run_id, name, value[0] if value else None, signal_id=signal_id, start=new)
-        _print(target, {"id": run_id, "sent": sent}, "sent" if sent else "already sent")
+        print_outcome(target, {"id": run_id, "sent": sent}, "sent" if sent else "already sent")
         await _warn_without_worker(target, client, run_id)
 
 
@@ -186,7 +166,7 @@ async def cancel(target: Target, run_id: str | None, **options: Any) -> None:
     """
     selection, statuses = Selection(**options), [one for one in STATUSES if one not in FINISHED]
     selection.check(run_id, statuses)
-    async with _connect(target) as (client, runs):
+    async with connect(target) as (client, runs):
         if run_id is None:
 
             async def apply(one: str, check: control.Check) -> None:
@@ -195,7 +175,9 @@ async def cancel(target: Target, run_id: str | None, **options: Any) -> None:
             action = Action("Cancel {}, and run their compensations?", "requested", statuses, apply)
             return await change_runs(target, client, selection, action)
         asked = await runs.cancel(run_id)
-        _print(target, {"id": run_id, "requested": asked}, "cancellation requested" if asked else "already finished")
+        print_outcome(
+            target, {"id": run_id, "requested": asked}, "cancellation requested" if asked else "already finished"
+        )
         await _warn_without_worker(target, client, run_id)
 
 
@@ -212,7 +194,7 @@ async def retry(target: Target, run_id: str | None, force: bool, **options: Any)
     """
     selection, statuses = Selection(**options), ("failed", "paused")
     selection.check(run_id, statuses)
-    async with _connect(target) as (client, runs):
+    async with connect(target) as (client, runs):
         if run_id is None:
 
             async def apply(one: str, check: control.Check) -> None:
@@ -220,7 +202,7 @@ async def retry(target: Target, run_id: str | None, force: bool, **options: Any)
 
             return await change_runs(target, client, selection, Action("Retry {}?", "retried", statuses, apply))
         await runs.retry(run_id, force=force)
-        _print(target, {"id": run_id, "retried": True}, "retrying")
+        print_outcome(target, {"id": run_id, "retried": True}, "retrying")
         await _warn_without_worker(target, client, run_id)
 
 
@@ -233,32 +215,9 @@ async def delete(target: Target, run_id: str, force: bool) -> None:
 
     Exits with 4 if the run has not finished.
     """
-    async with _connect(target) as (_, runs):
+    async with connect(target) as (_, runs):
         deleted = await runs.delete(run_id, force=force)
-    _print(target, {"id": run_id, "deleted": deleted}, "deleted" if deleted else "nothing to delete")
-
-
-@asynccontextmanager
-async def _connect(target: Target) -> AsyncIterator[tuple[Client, Workflows[Client]]]:
-    from kvstore.workflows.client import Workflows  # deferred, to keep startup fast
-    from kvstore.workflows.errors import PayloadError, PayloadTooLarge
-
-    hints: dict[type, str] = {
-        RunNotFound: "kvctl workflows list shows the runs of this keyspace",
-        RunConflict: "kvctl workflows show ID describes the run",
-        UnreadableRecord: "Upgrade kvctl, or remove the run with kvctl workflows delete ID --force",
-    }
-    try:
-        async with target.client() as client:
-            yield client, Workflows(client)
-    except PayloadError as error:
-        raise CommandFailed("TOO_LARGE" if isinstance(error, PayloadTooLarge) else "INVALID", str(error)) from None
-    except KVError as error:
-        failed = failure.from_error(error)
-        failed.hint = next((hint for kind, hint in hints.items() if isinstance(error, kind)), failed.hint)
-        if not error.definite:
-            failed.hint = hints[RunConflict]
-        raise failed from None
+    print_outcome(target, {"id": run_id, "deleted": deleted}, "deleted" if deleted else "nothing to delete")
 
 
 async def _warn_without_worker(target: Target, client: Client, run_id: str, *, waits: bool = False) -> None:
@@ -269,14 +228,4 @@ async def _warn_without_worker(target: Target, client: Client, run_id: str, *, w
         run = (await store.require(client, run_id)).run
         if run.status not in ("pending", "waiting") and not (waits and run.status == "running"):
             return
-        served = sorted({name for worker in (await queries.workers(client)).values() for name in worker.workflows})
-        if run.name not in served:
-            others = f" (workers serve {', '.join(map(repr, served[:10]))})" if served else ""
-            warn(f"no worker serves {run.name!r}{others}; start one with kvstore worker MODULE")
-
-
-def _print(target: Target, fields: dict[str, Any], text: str) -> None:
-    if target.json:
-        print_json(fields)
-    else:
-        click.echo(text)
+        await warn_unserved(client, run.name)

@@ -1,7 +1,8 @@
-"""Prints workflow runs as text. Every stored string is escaped before it reaches the terminal."""
+"""Prints workflow runs and schedules as text. Every stored string is escaped before it reaches the terminal."""
 
 from __future__ import annotations
 
+from collections.abc import Mapping
 from datetime import UTC, datetime
 from typing import Any
 
@@ -53,9 +54,7 @@ def print_run(run: views.RunDetail) -> None:
         "result": _json(run.result) if run.status == "completed" else "",
         "error": _error(run.error),
     }
-    for label, value in fields.items():
-        if value:
-            click.echo(f"{label:<13}{visible(str(value))}")
+    _print_fields(fields)
     if run.published:
         click.echo()
         print_table(("PUBLISHED", "VALUE"), [(visible(name), _cell(_json(one))) for name, one in run.published.items()])
@@ -81,6 +80,51 @@ def print_run(run: views.RunDetail) -> None:
         click.echo("\n" + "\n".join(map(visible, run.error.traceback.rstrip().split("\n"))))
     if run.truncated:
         warn("some entries are not shown, because the run is very large or damaged")
+
+
+def print_schedules(schedules: list[views.ScheduleInfo]) -> None:
+    rows = [
+        (
+            readable(one.name.encode()),
+            readable(one.workflow.encode()),
+            _cell(one.cron),
+            _cell(one.timezone),
+            "paused" if one.paused else _time(one.next_tick),
+            _time(one.last_tick),
+        )
+        for one in schedules
+    ]
+    print_table(("NAME", "WORKFLOW", "CRON", "TIMEZONE", "NEXT", "LAST"), rows, empty="no schedules")
+
+
+def print_schedule(schedule: views.ScheduleDetail) -> None:
+    fields = {
+        "name": schedule.name,
+        "workflow": schedule.workflow,
+        "cron": schedule.cron,
+        "time zone": schedule.timezone,
+        "overlap": schedule.overlap,
+        "priority": schedule.priority,
+        "tags": ", ".join(f"{name}={value}" for name, value in schedule.tags.items()),
+        "input": _json(schedule.input),
+        "status": "paused" if schedule.paused else "active",
+        "next tick": _time(schedule.next_tick),
+        "last run": schedule.last_run,
+        "skipped": schedule.skipped,
+        "created": _time(schedule.created_at),
+        "updated": _time(schedule.updated_at),
+    }
+    _print_fields(fields)
+
+
+def schedule_state(schedule: views.ScheduleInfo) -> str:
+    return "paused" if schedule.paused else f"next tick: {_time(schedule.next_tick) or 'none'}"
+
+
+def _print_fields(fields: Mapping[str, object]) -> None:
+    for label, value in fields.items():
+        if value:
+            click.echo(f"{label:<13}{visible(str(value))}")
 
 
 def _row(entry: views.TimelineEntry) -> tuple[Any, ...]:

@@ -105,6 +105,7 @@ def diagnose(evidence: Evidence) -> list[Finding]:
         doctor_workflows.paused_runs,
         doctor_workflows.pending_runs,
         doctor_workflows.limited_runs,
+        doctor_workflows.late_schedules,
         doctor_setup.placement_driver,
         doctor_capacity.key_groups,
         doctor_setup.shared_hosts,

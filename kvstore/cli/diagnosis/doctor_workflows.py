@@ -1,4 +1,4 @@
-"""The checks of `kvctl doctor` for the workflow runs of one keyspace."""
+"""The checks of `kvctl doctor` for the workflow runs and schedules of one keyspace."""
 
 from __future__ import annotations
 
@@ -76,4 +76,25 @@ def pending_runs(evidence: Evidence) -> Iterator[Finding]:
                 what=f"runs of {_named(names)} in keyspace {evidence.keyspace} have been due for up to {longest}",
                 why=why,
                 next=[f"{_kvctl(evidence)} workflows list --status pending", remedy],
+            )
+
+
+def late_schedules(evidence: Evidence) -> Iterator[Finding]:
+    if (backlog := evidence.backlog) is None:
+        return
+    now_ms = evidence.observed.beat["at_ms"]
+    hindered = "their workers are older than 0.6.0, the quota is full, or the workers log an error"
+    for served, seconds, why, remedy in (
+        (False, UNSERVED_SECONDS, "no worker serves their workflows", "kvstore worker MODULE"),
+        (True, LATE_SECONDS, hindered, "read the workers' logs"),
+    ):
+        waits = [(name, (now_ms - time) / 1_000) for name, time in backlog.ticks if (name in backlog.served) == served]
+        if late := [(name, wait) for name, wait in waits if wait > seconds]:
+            names, longest = _named(sorted({name for name, _ in late})), duration_text(max(wait for _, wait in late))
+            yield Finding(
+                check="schedules_late",
+                level=WARNING,
+                what=f"schedules of {names} in keyspace {evidence.keyspace} have been due for up to {longest}",
+                why=why,
+                next=[f"{_kvctl(evidence)} workflows schedules", remedy],
             )

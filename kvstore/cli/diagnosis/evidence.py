@@ -49,7 +49,7 @@ OF_REPLICAS = ("no_quorum", "no_leader", "under_replicated", "damaged_quorum", "
 OF_STATS = ("clock", "stall", "fsync", "disk_slow", "unreachable", "dropouts")
 OF_SETTINGS = ("under_replicated", "few_nodes", "rebalance_off")
 OF_KEYSPACES = ("alarm", "suspended", "quota", "rate_limited", "many_leases", "restore_unfinished")
-OF_RUNS = ("runs_paused", "runs_unserved", "runs_late", "runs_limited")
+OF_RUNS = ("runs_paused", "runs_unserved", "runs_late", "runs_limited", "schedules_late")
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -300,7 +300,8 @@ def _note_unread(evidence: Evidence) -> None:
         skipped.append(Skipped(("runs_paused",), why, "kvctl doctor --timeout 60"))
     if backlog and not backlog.all_queues:
         why = f"only the first {QUEUES_MAX} workflow names and versions in keyspace {evidence.keyspace} were read"
-        skipped.append(Skipped(("runs_unserved", "runs_late"), why, "kvctl workflows list --status pending"))
+        checks = ("runs_unserved", "runs_late", "schedules_late")
+        skipped.append(Skipped(checks, why, "kvctl workflows list --status pending"))
     read = (evidence.keyspace, LOCK_KEYSPACE)  # kvctl's locks have no runs
     if others := sum(row["name"] not in read and row.get("kind") != "etcd" for row in evidence.keyspaces):
         why = f"runs are read only in keyspace {evidence.keyspace}, and not in {counted(others, 'other keyspace')}"

@@ -1,4 +1,4 @@
-"""Starts the runs of a workflow that has a cron schedule.
+"""Starts the runs of a workflow that has a cron schedule. schedules.py commits its ticks with the same functions.
 
 A run's id is NAME@TICK, with the tick in UTC. Of the ticks that pass while no worker is up, only the latest starts a
 run. A new schedule has no missed ticks, and a changed one only a tick that its predecessor had too.
@@ -6,16 +6,13 @@ run. A new schedule has no missed ticks, and a changed one only a tick that its 
 Invariant: a tick starts at most one run, even if that run is deleted: the run is created in the transaction that
            advances `workflows/cron/NAME`, and the time stored there never decreases. The exception is a
            correction of the store's time, since wrong clocks may have advanced it by years.
-Invariant: a run's nonce follows from its tick and the cursor's seed. A tick that starts again after a restore therefore
-           has its former idempotency keys, and shares none with the same schedule in an unrelated keyspace or cluster.
 """
 
 from __future__ import annotations
 
 import asyncio
-import hashlib
+from collections.abc import Container
 from contextlib import suppress
-from datetime import UTC, datetime
 from typing import Any
 
 from msgspec.structs import replace
@@ -24,8 +21,8 @@ from kvstore.client import Client, Put
 from kvstore.runs.keys import ROOT, escape_name
 from kvstore.runs.records import FINISHED, Record, Run, Time, encode, try_decode
 from kvstore.runs.store import find_readable
-from kvstore.runs.transitions import Transition, create, new_run, unchanged
-from kvstore.workflows.cron_schedule import Schedule
+from kvstore.runs.ticks import Schedule, tick_id, tick_run
+from kvstore.runs.transitions import Transition, create, unchanged
 from kvstore.workflows.definitions import Workflow
 from kvstore.workflows.metrics import WorkerMetrics
 from kvstore.workflows.worker_tasks import log, now_ms, timer_seconds
@@ -80,36 +77,51 @@ class Cron:
             return True
         seed = seed or kv.random.randbytes(8).hex()
         previous = (cursor.started or cursor.time) // 1000 if cursor else 0
-        busy = await self._unfinished(kv, previous) if self._workflow.overlap == "skip" else None
+        busy = await unfinished(kv, self._id(previous)) if self._workflow.overlap == "skip" else None
         time, started = max(tick or 0, handled), previous if busy else tick or 0
         new = Cursor(self._text, time * 1000, seed, correction.stamp, 0 if started == time else started * 1000)
         plan = Transition([unchanged(self._key, found)], [Put(0, self._key, encode(new))])
-        if tick is not None and not busy and (await kv.txn(*(plan | self._start(kv, tick, seed)))).failed is None:
-            self._metrics.cron_runs.inc()
-            return True
-        advanced = (await kv.txn(*plan)).failed is None  # also if a user has started a run with the tick's id
+        if tick is not None and not busy:
+            return await commit_tick(kv, self._metrics, plan, self._start(kv, tick, seed), tick)
+        advanced = (await kv.txn(*plan)).failed is None
         if advanced and busy and tick is not None:
-            self._metrics.cron_skipped.inc()
-            needs = "" if busy.version == self._workflow.version else f", and needs a worker of version {busy.version}"
-            log.warning("run %r was skipped, because run %r is %s%s", self._id(tick), busy.id, busy.status, needs)
+            note_skipped(self._metrics, self._id(tick), busy, [self._workflow.version])
         return advanced
 
     def _shared_tick(self, cursor: Cursor, now: int) -> int | None:
         """The latest tick that was missed under the cursor's schedule, if this schedule has it too."""
         with suppress(ValueError):
             tick = Schedule(*cursor.schedule.rsplit(" ", 1)).latest(cursor.time // 1000, now)
-            return tick and self._schedule.latest(tick - 1, tick)
+            return tick if tick and self._schedule.has(tick) else None
         return None
 
-    async def _unfinished(self, kv: Client, tick: int) -> Run | None:
-        stored = await find_readable(kv, self._id(tick))
-        return stored.run if stored and stored.run.status not in FINISHED else None
-
     def _id(self, tick: int) -> str:
-        return f"{self._workflow.name}@{datetime.fromtimestamp(tick, UTC):%Y-%m-%dT%H:%M:%SZ}"
+        return tick_id(self._workflow.name, tick)
 
     def _start(self, kv: Client, tick: int, seed: str) -> Transition:
-        nonce = hashlib.sha256(f"{seed}/{tick}".encode()).hexdigest()[:16]
         workflow = self._workflow
-        run = new_run(self._id(tick), workflow.name, nonce=nonce, now=now_ms(kv), version=workflow.version)
+        run = tick_run(self._id(tick), workflow.name, workflow.version, seed, tick, now=now_ms(kv))
         return create(replace(run, origin=workflow.origin), self._arguments)
+
+
+async def commit_tick(kv: Client, metrics: WorkerMetrics, advance: Transition, start: Transition, tick: int) -> bool:
+    """Advance a schedule together with the start of its run, or alone if a user has started a run with that id.
+
+    False if the schedule has changed meanwhile.
+    """
+    if (await kv.txn(*(advance | start))).failed is None:
+        metrics.cron_runs.inc()
+        metrics.cron_delay.observe(max(0, kv.real_time() - tick))
+        return True
+    return (await kv.txn(*advance)).failed is None
+
+
+async def unfinished(kv: Client, run_id: str) -> Run | None:
+    stored = await find_readable(kv, run_id)
+    return stored.run if stored and stored.run.status not in FINISHED else None
+
+
+def note_skipped(metrics: WorkerMetrics, run_id: str, busy: Run, versions: Container[int]) -> None:
+    metrics.cron_skipped.inc()
+    needs = "" if busy.version in versions else f", and needs a worker of version {busy.version}"
+    log.warning("run %r was skipped, because run %r is %s%s", run_id, busy.id, busy.status, needs)

@@ -129,7 +129,7 @@ class Dispatcher:
         try:
             await work()
         except (Invalid, TooLarge) as error:  # skipped, so that it cannot block the keys behind it
-            self._retrier.report("use a stored run", Invalid(f"{run_id!r}: {error}"))
+            self._retrier.report("use a stored run or schedule", Invalid(f"{run_id!r}: {error}"))
         except Exception as error:
             self._retrier.report(self._action, error)
             if head is not None:  # it stays empty until its shard responds, which leaves the slots to other shards

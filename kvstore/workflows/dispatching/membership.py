@@ -29,6 +29,7 @@ from kvstore.workflows.dispatching.head import Due, Head
 from kvstore.workflows.dispatching.policies import Policies
 from kvstore.workflows.dispatching.recovery import delete_orphan
 from kvstore.workflows.dispatching.runner import Runner
+from kvstore.workflows.dispatching.schedules import Schedules
 from kvstore.workflows.engine.step_limits import StepLimits
 from kvstore.workflows.metrics import WorkerMetrics
 from kvstore.workflows.outcomes import Ending
@@ -38,6 +39,7 @@ from kvstore.workflows.worker_tasks import now_ms
 
 DELETIONS_MIN = 4  # at a time; a larger worker does more, to keep up with the runs that it finishes
 PROMOTIONS_MAX = 32  # at a time
+TICKS_MAX = 32  # at a time
 REVIEWS_PER_SLOT = 4  # reviews must outpace arrivals: a backlog of reminders would delay the waiters of every gate
 LEAVE_SECONDS = 2.0  # for each phase of leaving; if one fails, the lease's expiry has the same effect
 
@@ -98,6 +100,8 @@ class Membership:
             keys.future_prefix: Dispatcher(kv, retrier, "wake a run with a priority", self._promote, PROMOTIONS_MAX),
             keys.reminder_prefix: Dispatcher(kv, retrier, "admit runs to a limit", gates.remind, reviews),
         }
+        self._schedules = Schedules(kv, settings.catalog, settings.metrics, settings.payloads)
+        self._ticks = Dispatcher(kv, retrier, "start a scheduled run", self._schedules.fire, TICKS_MAX)
         self._heads = [self._make_heads(partition) for partition in range(keys.PARTITIONS)]
         self._peers: dict[str, WorkerInfo] = {}
         self._tasks: list[asyncio.Task[object]] = []
@@ -124,6 +128,7 @@ class Membership:
             self._tasks += [spawn(head.keep_filled(self._kv, self._retrier)) for head in heads.values()]
         for cron in self._settings.crons:
             self._start("start a scheduled run", partial(cron.run, self._kv, self._started_at // 1000))
+        self._start("apply a time correction to schedules", self._schedules.follow_corrections)
 
     def start(self, run: Run, arguments: bytes) -> asyncio.Future[None] | None:
         """Create a run and execute it here. The future gets the outcome of the creation. None if nothing was done."""
@@ -150,6 +155,7 @@ class Membership:
     async def drain(self, seconds: float) -> None:
         """Claim no more runs, and wait for the steps in progress."""
         self._runs.stop()
+        self._ticks.stop()
         self._runner.drain()
         if self._runs.tasks:
             finished = spawn(asyncio.wait(list(self._runs.tasks)))
@@ -160,7 +166,7 @@ class Membership:
         """Abandon all executions. Runs that are not released here count as crashed when they are recovered."""
         self._settings.metrics.slots.set(0)
         tasks: list[asyncio.Task[object]] = list(self._tasks)
-        for dispatcher in (self._runs, *self._chores.values()):
+        for dispatcher in (self._runs, self._ticks, *self._chores.values()):
             dispatcher.stop()
             tasks += dispatcher.tasks
         for task in tasks:
@@ -204,6 +210,8 @@ class Membership:
         for name in self._settings.catalog:
             for prefix, ranked in self._due_prefixes(partition, name).items():
                 heads[prefix] = Head(prefix, self._runs.changed, ranked=ranked)
+            prefix = keys.fire_prefix(partition, name)
+            heads[prefix] = Head(prefix, self._ticks.changed)
         return heads
 
     def _peers_changed(self, records: Records) -> bool:
@@ -224,7 +232,7 @@ class Membership:
         for name in self._settings.catalog:
             serving = [worker for worker in everyone if worker == self.id or name in self._peers[worker].workflows]
             for partition, heads in enumerate(self._heads):
-                for prefix in self._due_prefixes(partition, name):
+                for prefix in (*self._due_prefixes(partition, name), keys.fire_prefix(partition, name)):
                     heads[prefix].set_delay(takeover_delay(serving, self.id, partition))
         return False
 
@@ -248,10 +256,12 @@ class Membership:
                     runner.released(held[1])
 
     async def _reset_heads(self, partition: int) -> None:
-        """Where priorities are not in use, one read covers all the ranked ranges."""
-        page = await self._kv.scan_page(prefix=keys.ranked_prefix(partition), limit=1, keys_only=True)
-        for head in self._heads[partition].values():
-            if head.ranked and not page.items and page.cursor is None:
+        """Where neither schedules nor priorities are in use, one read covers all their ranges, which are adjacent."""
+        start, end = keys.fire_prefix(partition), keys.prefix_end(keys.ranked_prefix(partition))
+        page = await self._kv.scan_page(start=start, end=end, limit=1, keys_only=True)
+        empty_until = page.items[0].key if page.items else page.cursor or end
+        for prefix, head in self._heads[partition].items():
+            if start <= prefix and keys.prefix_end(prefix) <= empty_until:
                 head.set_empty()
             else:
                 head.reset()
