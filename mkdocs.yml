@@ -59,6 +59,7 @@ nav:
       - queues.md
       - workflows.md
       - workflows-schedules.md
+      - workflows-forks.md
       - workflows-sql.md
       - workflows-reference.md
       - workers.md

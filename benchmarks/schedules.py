@@ -36,7 +36,7 @@ async def idle_cost(endpoint: str, seconds: float) -> str:
             memory = tracemalloc.get_traced_memory()[0]
             tracemalloc.stop()
             spies = {name: mock.AsyncMock(wraps=getattr(kv, name)) for name in REQUESTS}
-            with mock.patch.multiple(kv, **spies):  # type: ignore[call-overload]
+            with mock.patch.multiple(kv, **spies):
                 began = time.process_time()
                 await asyncio.sleep(seconds)
                 cpu_ms = (time.process_time() - began) * 1000

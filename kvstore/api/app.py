@@ -82,10 +82,9 @@ def build_app(
 
     `fatal` receives any AssertionError or StorageFault from a handler, which is then re-raised. It must stop the node.
     """
-    memory, guard = memory or Memory(), guard or BrowserGuard()
+    memory, guard, refusals, in_flight = memory or Memory(), guard or BrowserGuard(), RefusalPace(), InFlight()
     bodies = bodies or BodyReader(memory.requests)
     bodies.count_shed = service.count_shed
-    refusals, in_flight = RefusalPace(), InFlight()
     streams = StreamEndpoint(
         service, limits=limits, metrics=metrics, node=node_name, cluster=cluster_id, refusals=refusals, now=now,
         memory=memory, long_work=long_work, sites=admin.sites,

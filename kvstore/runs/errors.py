@@ -16,7 +16,7 @@ class RunConflict(Conflict):
 
 
 class RolledBack(RunConflict):
-    """The run cannot be retried, because its compensations have completed."""
+    """The run cannot be retried or forked, because its compensations have completed."""
 
 
 class UnreadableRecord(Invalid):

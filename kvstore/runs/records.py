@@ -97,7 +97,7 @@ class Run(Record, frozen=True):
     rules: int = 0  # until the journal has entries: see rules.py
     tags: dict[str, str] = {}
     generation: int = 0  # how often the run has continued as new
-    continued_at: Time | None = None  # when it last did
+    continued_at: Time | None = None  # when it last did. In a fork: when the code of its source began
     signals_read: int = 0  # by earlier generations
     trace: str = ""  # see traces.py. If a 0.3.0 client drops it, the run continues in a new trace
     priority: int = 0  # higher goes first
@@ -110,6 +110,7 @@ class Run(Record, frozen=True):
     exclusive: bool = False  # an ancestor must keep its runs apart, so none of this run's work may outlast it
     resumed: bool = False  # the last retry continued a paused run, and did not begin a finished one again
     noted: bool = False  # the starter did not know the hints, and noted every instance of the input: see envelope.py
+    forked_from: str = ""  # the id of the run whose earlier outcomes it began with
 
     @property
     def after_interruption(self) -> bool:

@@ -25,6 +25,24 @@ BATCH_OPERATIONS = 500
 _INTERRUPTIONS = ("cancel", "timeout", "unwind")
 
 
+class Branches:
+    """Finds the calls that did not depend on the outcome that has the order `cut` and the position `origin`."""
+
+    def __init__(self, cut: float, origin: str) -> None:
+        self._cut = cut
+        self._origin = origin
+        self._tasks: dict[int, str] = {}  # of the later outcomes that remain, by order
+
+    def is_independent(self, entry: Entry) -> bool:
+        """It was called earlier, or by a parallel branch that continued from an outcome of its own that remains."""
+        task = self._tasks.get(entry.after)
+        own = task and entry.position.startswith(task) and not self._origin.startswith(task)
+        return entry.after < self._cut or bool(own)
+
+    def keep(self, entry: Entry) -> None:
+        self._tasks[entry.order] = entry.position[: entry.position.rfind(".") + 1]
+
+
 async def plan_retry(store: Store, stored: Stored, now: int, *, force: bool, depth: int = 0) -> list[Transition]:
     """The transactions to commit, in order. Raises RunConflict."""
     run, keys = stored.run, RunKeys(stored.run.id)
@@ -82,16 +100,13 @@ def _rewind(run: Run, journal: list[Entry]) -> tuple[list[Entry], list[Entry]]:
     else:  # the workflow's own code raised
         cut, time = (delivered[-1].order + 1, delivered[-1].finished_at) if delivered else (1, 0)
     handled = {entry.after for entry in journal}
-    kept: dict[int, str] = {}  # the tasks of later outcomes that remain, by order
+    branches = Branches(cut, origin)
     again: list[Entry] = []
     consequences: list[Entry] = []
     for entry in journal:
         if entry.kind in ("patch", GUARD) or 0 < entry.order < cut:
             continue
-        task = kept.get(entry.after)
-        # A parallel branch that continued from its own outcome did not depend on the failure.
-        independent = entry.after < cut or (task and entry.position.startswith(task) and not origin.startswith(task))
-        if not independent:
+        if not branches.is_independent(entry):
             consequences.append(entry)
         elif entry is first or entry.kind in _INTERRUPTIONS:
             again.append(entry)
@@ -99,7 +114,7 @@ def _rewind(run: Run, journal: list[Entry]) -> tuple[list[Entry], list[Entry]]:
             if (entry.finished_at or math.inf) >= (time or 0):  # otherwise the code had given it up before
                 again.append(entry)
         elif entry.status == "completed" or entry.order in handled:
-            kept[entry.order] = entry.position[: entry.position.rfind(".") + 1]
+            branches.keep(entry)
         else:
             again.append(entry)
     return again, consequences

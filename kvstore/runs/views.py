@@ -39,6 +39,7 @@ class RunInfo(msgspec.Struct, kw_only=True):
     tags: dict[str, str] = {}
     generation: int = 0  # how often the run has continued as new
     priority: int = 0
+    forked_from: str | None = None
 
 
 class TimelineEntry(msgspec.Struct, kw_only=True):
@@ -129,6 +130,7 @@ def info_of(run: Run, corrections: Corrections) -> RunInfo:
         tags=run.tags,
         generation=run.generation,
         priority=run.priority,
+        forked_from=run.forked_from or None,
     )
 
 

@@ -12,7 +12,7 @@ from msgspec.structs import replace
 from kvstore.client import Client, Invalid, KVError, Put, SyncTransaction, Transaction
 from kvstore.recipes.arguments import checked_timeout
 from kvstore.recipes.bridge import C, Recipe, bridged
-from kvstore.runs import control, envelope, queries, schedule_control, transitions
+from kvstore.runs import control, envelope, fork, queries, schedule_control, transitions
 from kvstore.runs.keys import RunKeys
 from kvstore.runs.limits import LIST_RUNS_MAX, LIST_SCHEDULES_MAX, SIGNAL_BYTES_MAX
 from kvstore.runs.options import StartOptions
@@ -226,6 +226,37 @@ class Workflows(Recipe[C]):
         `force=True` discards those results instead, so that those steps and children may run again.
         """
         await control.retry(kv, id, now=await _stamp(kv, id), force=force)
+
+    @bridged
+    async def fork(
+        self,
+        kv: Client,
+        id: str,
+        *,
+        from_step: str | int,
+        fork_id: str | None = None,
+        version: int | None = None,
+        force: bool = False,
+    ) -> str:
+        """Start a new run with the results that a finished or paused run had before a step, and return its id.
+
+        `from_step` is the name of a step or child, if the run called it once, or else its position. `version` replaces
+        the source's. A source that ran compensations raises RunConflict, unless `force` is set.
+
+        If `fork_id` belongs to a fork of this run, nothing changes. After an unknown outcome, the error's `detail` is
+        the `fork_id` with which to repeat the call.
+        """
+        now, nonce = await _stamp(kv, id), self._random_id()
+        fork_id = fork.default_id(id, nonce) if fork_id is None else fork_id
+        trace = tracing.linked(new_run(fork_id, "", nonce=nonce, now=now)).trace
+        try:
+            await fork.start(kv, fork.Fork(id, from_step, fork_id, version, force), nonce=nonce, now=now, trace=trace)
+        except KVError as error:
+            if error.definite:
+                raise
+            message = f"the fork {fork_id!r} may have started: fork the run again with this id"
+            raise type(error)(message, definite=False, detail=fork_id) from error
+        return fork_id
 
     @bridged
     async def delete(self, kv: Client, id: str, *, force: bool = False) -> bool:

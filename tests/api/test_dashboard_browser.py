@@ -994,3 +994,31 @@ async def test_schedules_are_listed_paged_and_paused_where_allowed(look: Looker)
             await says(page, "#runs-title", f"schedule:{name}@")
         await page.close()
     look.complaints = [text for text in look.complaints if "status of 401" not in text]
+
+
+@pytest.mark.slow
+async def test_a_finished_run_is_forked(look: Looker) -> None:
+    calls: list[str] = []
+
+    @step
+    def note(label: str) -> str:
+        calls.append(label)
+        return f"call {len(calls)}"
+
+    @workflow
+    async def noted() -> list[str]:
+        return [await note("a"), await note("b")]
+
+    async with secured(dashboard_writes=True) as api, api.cluster.client(token=token_of("root")) as kv:
+        async with Worker(kv, [noted]) as worker:
+            await worker.runs.result(await worker.runs.start(noted, id="a/b"))
+            page = await look.open(f"{api.cluster.endpoints[0]}/#/workflows?run=a%2Fb", size=PHONE)
+            page.set_default_timeout(POLL_PATIENCE_MS)
+            await log_in(page, token_of("root"))
+            await page.select_option("#run-fork-step", label="2: note")
+            await page.click("#run-fork button")
+            await says(page, "#run-result", "call 3")
+            await says(page, "#run-facts a", "a/b")
+        assert (calls, await page.locator("#run-entries .offset").first.text_content()) == (["a", "b", "b"], "+0 ms")
+        await page.close()
+    look.complaints = [text for text in look.complaints if "status of 401" not in text]

@@ -5,15 +5,23 @@ from decimal import Decimal
 from urllib.parse import quote
 
 import pytest
+import pytest_asyncio
 from yarl import URL
 
+from kvstore.meta.policy import Grant
 from kvstore.workflows import Worker, Workflows, workflow
-from tests.api.test_workflows import api as api
-from tests.service.secured import bearer
+from tests.service.secured import CREDENTIALS, bearer, credential, secured, token
 
 pytestmark = pytest.mark.asyncio(loop_scope="module")
 
 YEARLY = {"workflow": "w", "cron": "0 9 1 1 *"}
+
+
+@pytest_asyncio.fixture(scope="module", loop_scope="module")
+async def api():
+    async with secured() as api, api.cluster.client(token=token("root")) as api.kv:
+        await api.set_credentials(CREDENTIALS | {"app": credential("app", Grant("default", "write", b"workflows/"))})
+        yield api
 
 
 async def call(api, method, path="", body=None, *, who="app", headers=(), **options):

@@ -217,3 +217,33 @@ async def test_a_signal_starts_its_run(api):
     assert (await call(api, "POST", "/by-signal/signal", body | {"start": {"name": "different"}}))[0] == 412
     _, run = await call(api, "GET", "/by-signal")
     assert (run["input"], run["priority"], [one["value"] for one in run["signals"]]) == ([7], 3, [1, 1])
+
+
+async def test_a_fork_is_started_once(api):
+    calls = []
+
+    @step
+    async def note(label: str) -> int:
+        calls.append(label)
+        return len(calls)
+
+    @workflow
+    async def noted() -> list[int]:
+        return [await note("a"), await note("b")]
+
+    async with Worker(api.kv, [noted]) as worker:
+        assert await worker.runs.result(await worker.runs.start(noted, id="source")) == [1, 2]
+        once = {"Idempotency-Key": "fork"}
+        status, made = await call(api, "POST", "/source/fork", {"from_step": "2"}, headers=once)
+        again = await call(api, "POST", "/source/fork", {"from_step": "2"}, headers=once)
+        assert (status, again) == (201, (200, made | {"created": False}))
+        assert await worker.runs.result(made["id"], timeout=30) == [1, 3]
+    assert (await call(api, "GET", f"/{made['id']}"))[1]["forked_from"] == "source"
+    for path, body, status in (
+        ("/source/fork", {"from_step": "note"}, 400),
+        ("/source/fork", {"from_step": "1", "version": -1}, 400),
+        ("/source/fork", {}, 400),
+        ("/source/fork", {"from_step": "1", "id": "source"}, 412),
+        ("/missing/fork", {"from_step": "1"}, 404),
+    ):
+        assert (await call(api, "POST", path, body))[0] == status, body

@@ -103,3 +103,27 @@ def test_a_signal_starts_its_run(ctl: Kvctl) -> None:
     assert ctl.json(*signal, "--start", "absent")["sent"]
     run = ctl.json("workflows", "show", "by-signal")
     assert (run["name"], run["input"], len(run["signals"])) == ("absent", [7], 1)
+
+
+def test_a_run_is_forked(ctl: Kvctl) -> None:
+    calls: list[str] = []
+
+    @step
+    def note(label: str) -> int:
+        calls.append(label)
+        return len(calls)
+
+    @workflow
+    async def noted() -> list[int]:
+        return [await note("a"), await note("b")]
+
+    with SyncClient(ctl.endpoints) as kv, Worker(kv, [noted]) as worker:
+        assert worker.runs.result(worker.runs.start(noted, id="source")) == [1, 2]
+        fork = ("workflows", "fork", "source", "--from-step")
+        assert "choose a position (1, 2)" in ctl(*fork, "note", exit_code=None).stderr
+        assert ctl(*fork, "2", "--id", "again", "--workflow-version", "1").stdout == "again\n"
+        assert ctl.json(*fork, "2", "--id", "again") == {"id": "again", "forked_from": "source"}
+        shown = ctl("workflows", "show", "again", "--wait").stdout
+        assert all(part in shown for part in ("forked from  source", "[1,3]", "POSITION"))
+        ctl(*fork, "1", "--id", "source", exit_code=4)
+        assert worker.runs.result(worker.runs.fork("again", from_step=2), timeout=30) == [1, 4]

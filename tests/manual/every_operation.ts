@@ -128,6 +128,7 @@ async function workflows() {
   await kv.GET("/v1/workflows/{keyspace}/{id}/published/{name}", { params: { path: { keyspace, id, name: "progress" } } });
   await kv.POST("/v1/workflows/{keyspace}/{id}/retry", run);
   await ok(kv.POST("/v1/workflows/{keyspace}/{id}/cancel", run));
+  await kv.POST("/v1/workflows/{keyspace}/{id}/fork", { ...run, body: { from_step: "charge" } });
   await ok(kv.GET("/v1/workflows/{keyspace}/{id}", run));
   await ok(kv.DELETE("/v1/workflows/{keyspace}/{id}", { params: { ...run.params, query: { force: true } } }));
 

@@ -31,6 +31,7 @@ GUIDES = (
     "index.md",
     "workflows.md",
     "workflows-schedules.md",
+    "workflows-forks.md",
     "workflows-sql.md",
     "workers.md",
     "queues.md",

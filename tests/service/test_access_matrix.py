@@ -55,7 +55,7 @@ ALLOWED = {  # any other route is for admins
     **{f"GET /v1/workflows/{{keyspace}}{path}": READERS for path in ("", "/{id}", "/{id}/published/{name}")},
     "POST /v1/snapshots/{keyspace}/changed": READERS,
     "POST /v1/workflows/{keyspace}": WRITERS,
-    **{f"POST /v1/workflows/{{keyspace}}/{{id}}/{action}": WRITERS for action in ("signal", "cancel", "retry")},
+    **{f"POST /v1/workflows/{{keyspace}}/{{id}}/{action}": WRITERS for action in ("signal", "cancel", "retry", "fork")},
     "DELETE /v1/workflows/{keyspace}/{id}": WRITERS,
     **{f"GET /v1/schedules/{{keyspace}}{path}": READERS for path in ("", "/{name}")},
     **{f"{method} /v1/schedules/{{keyspace}}/{{name}}": WRITERS for method in ("PUT", "DELETE")},

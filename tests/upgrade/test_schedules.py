@@ -13,8 +13,8 @@ from kvstore.workflows.dispatching.schedules import Schedules
 from kvstore.workflows.metrics import WorkerMetrics
 from kvstore.workflows.values.payload import PLAIN
 from tests.upgrade import scheduled_program
+from tests.upgrade.libraries import released_library
 from tests.upgrade.programs import RELEASE_0_3, RELEASE_0_4, RELEASE_0_5
-from tests.upgrade.test_workflows import released_library
 
 pytestmark = pytest.mark.slow
 

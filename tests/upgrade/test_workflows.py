@@ -1,17 +1,13 @@
 """Runs pass between the libraries of earlier releases and the current one, as in a rolling deployment or rollback."""
 
-import asyncio
 import itertools
-import json
-import os
-import sys
-from contextlib import asynccontextmanager, suppress
 
 import pytest
 
 from kvstore.testing import LocalCluster
 from tests.upgrade import validated_program, workflow_program
-from tests.upgrade.programs import RELEASE_0_3, RELEASE_0_4, RELEASE_0_5, ROOT, program_of
+from tests.upgrade.libraries import released_library
+from tests.upgrade.programs import RELEASE_0_4, RELEASE_0_5
 
 pytestmark = pytest.mark.slow
 
@@ -19,30 +15,6 @@ ORDINARY = [1, 2, 1, "'fraud'", True, [[1, 2], {"a": None}], 3, "went", "Decline
 OLD = {"ordinary": ORDINARY, "typed_exception": "2", "group": False, "offset": 2, "late_changes": [700, "2", 2]}
 FRAUD = "<Reason.FRAUD: 2>"
 NEW = {"ordinary": ORDINARY, "typed_exception": FRAUD, "group": True, "offset": 1, "late_changes": [1000, FRAUD, 1]}
-
-
-@asynccontextmanager
-async def released_library(endpoints, commit=RELEASE_0_3, version="0.3.0", program=workflow_program):
-    environment = program_of(commit)
-    environment["PYTHONPATH"] += f"{os.pathsep}{ROOT}"
-    modules = f"asyncio, {workflow_program.__name__} as base, {program.__name__} as program"
-    code = f"import {modules}; asyncio.run(base.serve({endpoints!r}, program.WORKFLOWS))"
-    pipe = asyncio.subprocess.PIPE
-    process = await asyncio.create_subprocess_exec(
-        sys.executable, "-c", code, env=os.environ | environment, stdin=pipe, stdout=pipe
-    )
-
-    async def perform(command, *batches):
-        process.stdin.write(f"{command} {' '.join(batches)}\n".encode())
-        return json.loads(await process.stdout.readline())
-
-    try:
-        assert await process.stdout.readline() == f"{version}\n".encode()
-        yield perform
-    finally:
-        with suppress(ProcessLookupError):
-            process.kill()
-        await process.communicate()
 
 
 async def test_runs_keep_their_results_or_pause():

@@ -21,22 +21,10 @@ from kvstore.workflows import (
     wait_signal,
     workflow,
 )
+from tests.workflows.quotas import fill, set_quota
 from tests.workflows.simulated import job, reach, simulated, work
 
 pytestmark = pytest.mark.slow
-
-
-async def set_quota(cluster, size):
-    await cluster._cluster.configure_keyspace({"quota_bytes": size})
-    for _ in range(8):  # usage is measured late, and the simulation would skip one long sleep
-        await asyncio.sleep(1)
-
-
-async def fill(cluster, kv):
-    await kv.put("ballast", bytes(200_000))
-    await set_quota(cluster, 1_000)
-    with pytest.raises(QuotaExceeded):
-        await kv.put("more", "", timeout=1)
 
 
 @simulated

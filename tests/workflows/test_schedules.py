@@ -20,8 +20,8 @@ from kvstore.workflows.dispatching import schedules as dispatching
 from kvstore.workflows.errors import ScheduleNotFound
 from kvstore.workflows.primitives import scheduled_time
 from tests.workflows.payloads import Xor
+from tests.workflows.quotas import fill, set_quota
 from tests.workflows.simulated import job, metric, serve, simulated
-from tests.workflows.test_full_quota import fill, set_quota
 
 TENS = "*/10 * * * * *"
 

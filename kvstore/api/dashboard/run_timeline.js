@@ -91,8 +91,9 @@ function showTimelineRow(details, row, start, scale) {
 
 function showTimeline(run) {
   const all = timelineRows(run), rows = all.slice(0, timeline.rows), complete = rows.length === all.length;
-  const scale = timeScale(rows, run.created_at, complete && !run.truncated ? runEnd(run) : run.created_at);
-  keyed(byId("run-entries"), rows, (row) => row.key, makeTimelineRow, (item, row) => showTimelineRow(item.firstChild, row, run.created_at, scale));
+  const start = Math.min(run.created_at, rows[0]?.started_at ?? Infinity); // a fork has entries from before its creation
+  const scale = timeScale(rows, start, complete && !run.truncated ? runEnd(run) : start);
+  keyed(byId("run-entries"), rows, (row) => row.key, makeTimelineRow, (item, row) => showTimelineRow(item.firstChild, row, start, scale));
   byId("run-more").hidden = complete;
   setText(byId("run-note"), [
     !all.length && "No steps are recorded.", !complete && `Showing ${count(rows.length)} of ${count(all.length)} entries.`,
@@ -121,7 +122,7 @@ function showRun(run) {
     Duration: el("span", { id: "run-duration" }), Activity: !run.error && runActivity(run), Parent: run.parent && runLink(run.parent),
     Cancellation: run.cancel_requested && !run.finished_at && "requested", Retries: run.retries, "Kept until": run.expires_at && dateTime(run.expires_at),
     Priority: run.priority, "Slots held by": run.slot_holders?.length && el("div", { class: "tags" }, ...run.slot_holders.map((id) => runLink(id))),
-    Generation: run.generation, Tags: tagLinks(run).length && el("div", { class: "tags" }, ...tagLinks(run)),
+    "Forked from": run.forked_from && runLink(run.forked_from), Generation: run.generation, Tags: tagLinks(run).length && el("div", { class: "tags" }, ...tagLinks(run)),
   }));
   setText(byId("run-duration"), elapsed(runEnd(run) - run.created_at));
   fill(byId("run-error"), state, () => (run.error ? [

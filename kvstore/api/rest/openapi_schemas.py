@@ -8,7 +8,7 @@ from typing import Any
 import msgspec
 
 from kvstore.api.rest.openapi_documents import REFERENCE, administrative_schemas
-from kvstore.api.rest.run_documents import PutSchedule, SignalRun, StartRun
+from kvstore.api.rest.run_documents import ForkRun, PutSchedule, SignalRun, StartRun
 from kvstore.api.rest.txn_document import NUMBERS, OPERATORS
 from kvstore.base.errors import REASONS, Code, Retry
 from kvstore.base.limits import LONG_KEY_BYTES_MAX, TTL_MS_MAX, TXN_OPERATIONS_MAX, Limits
@@ -123,7 +123,7 @@ def _struct_schemas(*structs: type[msgspec.Struct]) -> Json:
 def _workflow_schemas() -> Json:
     flag = {"type": "boolean"}
     return {
-        **_struct_schemas(StartRun, SignalRun, RunPage, RunDetail, PutSchedule, SchedulePage, ScheduleDetail),
+        **_struct_schemas(StartRun, SignalRun, ForkRun, RunPage, RunDetail, PutSchedule, SchedulePage, ScheduleDetail),
         "RunStarted": _object({"id": _TEXT, "created": flag}),
         "RunSignalled": _object({"id": _TEXT, "signal_id": _TEXT, "created": flag}),
         "RunCancelled": _object({"id": _TEXT, "cancel_requested": flag}),

@@ -17,6 +17,7 @@ from kvstore.runs.limits import (
     ID_BYTES_MAX,
     NAME_BYTES_MAX,
     PAYLOAD_BYTES_MAX,
+    POSITION_BYTES_MAX,
     PRIORITY_MAX,
     SIGNAL_BYTES_MAX,
     TAG_VALUE_BYTES_MAX,
@@ -53,6 +54,15 @@ class StartRun(msgspec.Struct, forbid_unknown_fields=True):
 
     def payload(self) -> bytes:
         return _input(self.input, self.args)
+
+
+class ForkRun(msgspec.Struct, forbid_unknown_fields=True):
+    """`from_step` is a step's name, if it is unique, or its position. `force` allows a source that was rolled back."""
+
+    from_step: Annotated[str, msgspec.Meta(min_length=1, max_length=POSITION_BYTES_MAX)]
+    id: Id | msgspec.UnsetType = msgspec.UNSET
+    version: Annotated[int, msgspec.Meta(ge=0, le=2**53)] | msgspec.UnsetType = msgspec.UNSET
+    force: bool = False
 
 
 class PutSchedule(msgspec.Struct, forbid_unknown_fields=True):

@@ -1,4 +1,4 @@
-"""/v1/workflows/{keyspace}: list, start, show, signal, cancel, retry and delete workflow runs.
+"""/v1/workflows/{keyspace}: list, start, show, signal, cancel, retry, fork and delete workflow runs.
 
 Invariant: runs are read and written as the caller, so these routes allow nothing that /v1/kv would refuse.
 """
@@ -8,6 +8,7 @@ from __future__ import annotations
 import secrets
 
 from aiohttp import web
+from msgspec import UNSET
 from msgspec.structs import replace
 
 from kvstore.api.http.encoding import document
@@ -19,11 +20,11 @@ from kvstore.api.rest.arguments import (
     segment_of,
     session_of,
 )
-from kvstore.api.rest.run_documents import SignalRun, StartRun, detail_document, published_document
+from kvstore.api.rest.run_documents import ForkRun, SignalRun, StartRun, detail_document, published_document
 from kvstore.api.rest.run_requests import PAGE_DEFAULT, RunRequests, refuse_idempotency_key, text_of
 from kvstore.base.errors import Invalid
 from kvstore.base.time_corrections import UNCORRECTED
-from kvstore.runs import control, queries, traces
+from kvstore.runs import control, fork, queries, traces
 from kvstore.runs.limits import LIST_RUNS_MAX
 from kvstore.runs.records import Run
 from kvstore.runs.tags import parse_tags
@@ -85,6 +86,14 @@ class WorkflowEndpoint(RunRequests):
             await control.retry(store, run_id, now=self._now(), force=flag_in(query, "force"))
         return document(request, {"id": run_id})
 
+    async def fork(self, request: web.Request) -> web.Response:
+        store, _ = self._begin(request, "write")
+        source, body = _run_id(request), await self._body(request, ForkRun)
+        run_id = body.id or fork.default_id(source, _default_id(request))
+        chosen = fork.Fork(source, body.from_step, run_id, None if body.version is UNSET else body.version, body.force)
+        created = await fork.start(store, chosen, nonce=secrets.token_hex(8), now=self._now(), trace=_trace(request))
+        return document(request, {"id": run_id, "created": created}, status=201 if created else 200)
+
     async def delete(self, request: web.Request) -> web.Response:
         store, query = self._begin(request, "write", "force")
         refuse_idempotency_key(request, "read the run")
@@ -96,8 +105,12 @@ class WorkflowEndpoint(RunRequests):
 
     def _new_run(self, request: web.Request, run_id: str, body: StartRun) -> Run:
         run = replace(new_run(run_id, body.name, nonce=secrets.token_hex(8), now=self._now()), noted=True)
-        parent, states = request.headers.get("traceparent", ""), request.headers.getall("tracestate", ())
-        return body.options().apply(replace(run, trace=traces.from_headers(parent, ",".join(states))))
+        return body.options().apply(replace(run, trace=_trace(request)))
+
+
+def _trace(request: web.Request) -> str:
+    parent, states = request.headers.get("traceparent", ""), request.headers.getall("tracestate", ())
+    return traces.from_headers(parent, ",".join(states))
 
 
 def _default_id(request: web.Request) -> str:

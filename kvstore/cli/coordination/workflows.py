@@ -208,6 +208,29 @@ async def retry(target: Target, run_id: str | None, force: bool, **options: Any)
 
 @workflows.command()
 @id_argument
+@click.option("--from-step", required=True, metavar="STEP", help="A step's name, if it is unique, or its position.")
+@click.option("--id", "fork_id", metavar="ID", help="If this fork exists, nothing changes. [default: random]")
+@click.option(
+    "--workflow-version", "version", type=click.IntRange(min=0), metavar="N", help="[default: that of the run]"
+)
+@click.option("--force", is_flag=True, help="Keep the results of steps that compensations may have undone.")
+@kvctl_command
+async def fork(target: Target, run_id: str, **options: Any) -> None:
+    """Start a new run with the results that this one had before a step, and print its id.
+
+    Exits with 4 if the run is neither finished nor paused, or if it ran compensations.
+    """
+    async with connect(target) as (client, runs):
+        fork_id = await runs.fork(run_id, **options)
+        if target.json:
+            print_json({"id": fork_id, "forked_from": run_id})
+        else:
+            print_value(fork_id.encode())
+        await _warn_without_worker(target, client, fork_id)
+
+
+@workflows.command()
+@id_argument
 @click.option("--force", is_flag=True, help="Also delete an unfinished or damaged run, without compensation.")
 @kvctl_command
 async def delete(target: Target, run_id: str, force: bool) -> None:

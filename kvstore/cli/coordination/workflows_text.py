@@ -43,6 +43,7 @@ def print_run(run: views.RunDetail) -> None:
         "priority": run.priority,
         "worker": run.worker,
         "parent": run.parent,
+        "forked from": run.forked_from,
         "tags": ", ".join(f"{name}={value}" for name, value in run.tags.items()),
         "generation": run.generation,
         "started": _time(run.created_at),
@@ -60,7 +61,8 @@ def print_run(run: views.RunDetail) -> None:
         print_table(("PUBLISHED", "VALUE"), [(visible(name), _cell(_json(one))) for name, one in run.published.items()])
     if run.timeline:
         click.echo()
-        print_table(("KIND", "NAME", "STATUS", "STARTED", ">DURATION", ">ATTEMPTS", "DETAIL"), map(_row, run.timeline))
+        headings = ("KIND", "NAME", "STATUS", "STARTED", ">DURATION", ">ATTEMPTS", "POSITION", "DETAIL")
+        print_table(headings, map(_row, run.timeline))
     if run.signals:
         click.echo()
         rows = [
@@ -136,6 +138,7 @@ def _row(entry: views.TimelineEntry) -> tuple[Any, ...]:
         _time(entry.started_at),
         _duration(entry.started_at, entry.finished_at),
         entry.attempts or None,
+        _cell(entry.position),
         visible(entry.child) if entry.child else _cell(error or ("" if entry.result is None else _json(entry.result))),
     )
 

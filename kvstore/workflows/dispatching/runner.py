@@ -99,8 +99,8 @@ class Runner:
         if await self._arrivals.intercept(stored, due.key):
             return
         run, plan = transitions.claim(stored, self._worker, now_ms(self._kv), *self._version_and_code(old))
-        # Every replica executes the claim's reads. A run that has never been claimed has no journal to scan, and its
-        # input cannot change while its record does not.
+        # Every replica executes the claim's reads. A run that has never been claimed has no journal to scan, except a
+        # fork, which has a wake key. Its input cannot change while its record does not.
         arguments = None if old.claims else await self._kv.get(keys.input)
         reads: list[Get | Scan] = [Get(0, keys.wake), Get(0, keys.owner)]
         if arguments is None:

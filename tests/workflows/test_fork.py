@@ -1,0 +1,340 @@
+"""Forks runs with a real worker in virtual time, and counts the steps that complete."""
+
+import asyncio
+from contextlib import suppress
+from unittest import mock
+
+import pytest
+
+from kvstore.client import Invalid, QuotaExceeded, Timeout, Unavailable
+from kvstore.runs import fork
+from kvstore.runs.keys import RunKeys
+from kvstore.workflows import (
+    Cancelled,
+    RunCancelled,
+    RunConflict,
+    RunFailed,
+    RunNotFound,
+    RunPaused,
+    Worker,
+    Workflows,
+    compensate,
+    continue_as_new,
+    current,
+    now,
+    patched,
+    publish,
+    sleep,
+    step,
+    wait_signal,
+    workflow,
+)
+from kvstore.workflows.primitives import scheduled_time
+from tests.workflows.payloads import Xor
+from tests.workflows.quotas import fill
+from tests.workflows.simulated import reach, simulated
+
+broken: set[str] = set()
+done: list[str] = []
+
+
+@pytest.fixture(autouse=True)
+def _reset():
+    broken.clear()
+    done.clear()
+
+
+def named(name, retries=0):
+    @step(name=name, retries=retries, backoff=100)
+    async def one(seconds: float = 0) -> str:
+        await asyncio.sleep(seconds)
+        if name in broken:
+            raise ValueError(name)
+        done.append(name)
+        return current().idempotency_key
+
+    return one
+
+
+a, b, c, d, undo = map(named, "abcdu")
+
+
+async def forked(runs, source, from_step, **options):
+    """The fork's result, and the steps that it has executed."""
+    done.clear()
+    return await runs.result(await runs.fork(source, from_step=from_step, **options)), "".join(done)
+
+
+async def keys_of(kv, run_id):
+    return [(item.key, item.mod_revision) async for item in kv.scan() if run_id.encode() in item.key]
+
+
+@workflow
+async def child():
+    return await c()
+
+
+@workflow(timeout=30, concurrency=1)
+async def chain():
+    seen = [await a(), str(await now()), await patched("new")]
+    await publish("stage", "measured")
+    await sleep(20)
+    return [*seen, asyncio.get_running_loop().time() >= 0, await b(), await child(), await d()]
+
+
+@simulated
+async def test_a_fork_keeps_earlier_outcomes_and_leaves_its_source_unchanged(cluster, kv, runs):
+    async with Worker(kv, [chain, child]):
+        first = await runs.result(await runs.start(chain, id="source", tags={"a": "b"}, priority=2))
+        await asyncio.sleep(15)  # the source's timeout has passed
+        before, began = await keys_of(kv, "source"), kv.time()
+        second, steps = await forked(runs, "source", "b", fork_id="second")
+        assert (second[:4], steps, kv.time() - began < 5) == (first[:4], "bcd", True)
+        assert not set(second[4:]) & set(first[4:])  # new idempotency keys
+        assert await runs.published("second", "stage") == "measured"
+        shown = await runs.describe("second")
+        assert (shown.forked_from, shown.tags, shown.priority, shown.retries) == ("source", {"a": "b"}, 2, 0)
+        assert await keys_of(kv, "source") == before
+        await runs.delete("source")
+        third, steps = await forked(runs, "second", "d")
+        assert (third[:6], steps) == (second[:6], "d")
+        assert [(await forked(runs, "second", one))[1] for one in ("child", 4, "1")] == ["cd", "bcd", "abcd"]
+
+
+@simulated
+async def test_independent_parallel_steps_are_kept_and_later_timers_are_not(cluster, kv, runs):
+    async def own_branch():
+        await b(2)
+        await c()
+        await sleep(1)
+        await d()
+
+    @workflow
+    async def parallel():
+        await asyncio.gather(a(1), own_branch())
+        await undo()
+
+    @workflow
+    async def race():
+        tasks = asyncio.ensure_future(a(1)), asyncio.ensure_future(sleep(2))
+        await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
+        won = tasks[0].done()
+        await sleep(3)
+        return won
+
+    async with Worker(kv, [parallel, race]):
+        await runs.result(await runs.start(parallel, id="p"))
+        assert [sorted((await forked(runs, "p", one))[1]) for one in "ac"] == [list("adu"), list("cdu")]
+        assert await runs.result(await runs.start(race, id="r"))
+        assert await forked(runs, "r", "a") == (True, "a")
+
+
+@simulated
+async def test_a_step_that_was_given_up_runs_again(cluster, kv, runs):
+    patient = named("p", retries=5)
+
+    @workflow
+    async def hurried():
+        await a()
+        with suppress(TimeoutError):
+            return bool(await asyncio.wait_for(patient(), 5))
+        return False
+
+    broken.add("p")
+    async with Worker(kv, [hurried]):
+        assert not await runs.result(await runs.start(hurried, id="r"))
+        broken.clear()
+        assert await forked(runs, "r", "p") == (True, "p")
+
+
+@simulated
+async def test_signals_are_copied_in_order_and_consumed_once(cluster, kv, runs):
+    @workflow
+    async def approved():
+        first = await wait_signal("n")
+        await a()
+        return [first, *[await wait_signal("n") for _ in range(4)]]
+
+    await runs.start(approved, id="r")
+    for number, signal_id in enumerate("mzbya"):
+        await runs.signal("r", "n", number, signal_id=signal_id)
+    async with Worker(kv, [approved]):
+        assert await runs.result("r") == [0, 1, 2, 3, 4]
+        assert await forked(runs, "r", "a", fork_id="f") == ([0, 1, 2, 3, 4], "a")
+    assert not await runs.signal("f", "n", 9, signal_id="z")
+
+
+@workflow
+async def saga():
+    compensate(undo)
+    await a()
+    await b()
+    try:
+        await wait_signal("go")
+    except Cancelled:
+        await c()
+        raise
+
+
+@simulated
+async def test_a_source_that_was_rolled_back_needs_force(cluster, kv, runs):
+    broken.add("b")
+    async with Worker(kv, [saga]):
+        await runs.signal("r", "go", start=(saga,))
+        with pytest.raises(RunFailed):
+            await runs.result("r")
+        broken.clear()
+        with pytest.raises(RunConflict, match="ran compensations"):
+            await runs.fork("r", from_step="b")
+        assert await forked(runs, "r", "b", force=True) == (None, "b")
+        assert await forked(runs, "r", "a") == (None, "ab")
+
+
+@simulated
+async def test_a_cancellation_is_not_copied_and_its_cleanup_cannot_be_chosen(cluster, kv, runs):
+    async with Worker(kv, [saga]):
+        await reach(cluster, runs, await runs.start(saga, id="r"), "waiting")
+        with pytest.raises(RunConflict, match="is waiting"):
+            await runs.fork("r", from_step="a")
+        await runs.cancel("r")
+        with pytest.raises(RunCancelled):
+            await runs.result("r")
+        with pytest.raises(RunConflict, match="already ending"):
+            await runs.fork("r", from_step="c", force=True)
+        with pytest.raises(Invalid, match="no step"):
+            await runs.fork("r", from_step="u", force=True)
+        done.clear()
+        await reach(cluster, runs, await runs.fork("r", from_step="b", fork_id="f", force=True), "waiting")
+        await runs.signal("f", "go")
+        assert (await runs.result("f"), done) == (None, ["b"])
+
+
+@simulated
+async def test_a_paused_run_is_forked_onto_corrected_code(cluster, kv, runs):
+    @workflow(name="w", on_error="pause")
+    async def faulty(secret, again):
+        if again:
+            await continue_as_new(secret, False)
+        await a()
+        await b()
+        raise KeyError
+
+    @workflow(name="w", version=2)
+    async def corrected(secret, again):
+        await a()
+        await d()
+        return secret
+
+    sealing = Workflows(kv, codec=Xor(5))
+    async with Worker(kv, [faulty], codec=Xor(5)):
+        with pytest.raises(RunPaused):
+            await sealing.result(await sealing.start(faulty, "secret", True, id="r"))
+    async with Worker(kv, [faulty, corrected], codec=Xor(5)):
+        done.clear()
+        assert await sealing.result(await runs.fork("r", from_step="b", version=2)) == "secret"
+        assert (done, (await runs.describe("r")).status) == (["d"], "paused")
+
+
+@simulated
+async def test_a_fork_has_its_sources_scheduled_time(cluster, kv, runs):
+    @workflow
+    async def report():
+        await a()
+        return scheduled_time().isoformat()
+
+    async with Worker(kv, [report]):
+        source = await runs.start(report, id="report@2030-01-31T09:00:00Z")
+        assert await runs.result(source) == (await forked(runs, source, "a"))[0] == "2030-01-31T09:00:00+00:00"
+    with pytest.raises(Invalid, match="must end in @2030-01-31T09:00:00Z"):
+        await runs.fork(source, from_step="a", fork_id="plain")
+
+
+@workflow
+async def many(count):
+    return [await a() for _ in range(count)]
+
+
+@simulated
+async def test_bad_input_starts_nothing_and_a_repeated_call_starts_one_run(cluster, kv, runs):
+    async with Worker(kv, [many]):
+        for run_id in ("r", "other"):
+            await runs.result(await runs.start(many, 12, id=run_id))
+    with pytest.raises(Invalid, match=r"12 times: choose a position \(1, 2, .*, 10, \.\.\.\)"):
+        await runs.fork("r", from_step="a")
+    for options in (
+        *({"from_step": one} for one in ("b", 13, "", None, True, 1.0)),
+        *({"fork_id": one} for one in ("", "..", 7, "x" * 201, "x@2030-01-31T09:00:00Z")),
+        *({"version": one} for one in (-1, "2", 2**63)),
+    ):
+        with pytest.raises(Invalid):
+            await runs.fork("r", **{"from_step": 1} | options)
+    for taken in ("r", "other"):
+        with pytest.raises(RunConflict, match="not a fork"):
+            await runs.fork("r", from_step=1, fork_id=taken)
+    with pytest.raises(RunNotFound):
+        await runs.fork("missing", from_step=1)
+    assert await asyncio.gather(*(runs.fork("r", from_step=3, fork_id="f") for _ in range(3))) == ["f"] * 3
+    assert sorted(run.id for run in await runs.list()) == ["f", "other", "r"]
+
+
+def before_transaction(kv, number, action):
+    real, count = kv.txn, iter(range(1, 1000))
+
+    async def txn(*arguments, **options):
+        if next(count) == number:
+            await action()
+        return await real(*arguments, **options)
+
+    return mock.patch.object(kv, "txn", txn)
+
+
+@simulated
+async def test_an_interrupted_fork_never_runs_and_is_repeated_or_removed(cluster, kv, runs):
+    async def lose_contact():
+        raise Timeout("no response", definite=False)
+
+    async with cluster.client() as own, Worker(own, [many]):
+        first = await runs.result(await runs.start(many, 12, id="r"))
+        with mock.patch.multiple(fork, BATCH_OPERATIONS=3, STAGED_MS=20_000):
+            for fork_id in ("repeated", "abandoned"):
+                with before_transaction(kv, 4, lose_contact), pytest.raises(Timeout) as raised:
+                    await runs.fork("r", from_step=11, fork_id=fork_id)
+                assert raised.value.detail == fork_id
+            await asyncio.sleep(5)
+            assert ([run.id for run in await runs.list()], bool(await keys_of(kv, "abandoned"))) == (["r"], True)
+            second, steps = await forked(runs, "r", 11, fork_id="repeated")
+        assert (second[:10], steps) == (first[:10], "aa")
+        await asyncio.sleep(20)
+        assert (await keys_of(kv, "abandoned"), await runs.result("repeated")) == ([], second)
+
+
+@simulated
+async def test_a_source_that_changes_meanwhile_is_not_forked(cluster, kv, runs):
+    async with Worker(kv, [many]):
+        await runs.result(await runs.start(many, 2, id="r"))
+    with before_transaction(kv, 1, lambda: runs.delete("r")), pytest.raises(Unavailable, match="changed"):
+        await runs.fork("r", from_step=2, fork_id="f")
+    assert await kv.get(RunKeys("f").record) is None
+
+
+@pytest.mark.slow
+@simulated
+async def test_a_journal_beyond_one_request_is_copied_unless_the_quota_is_full(cluster, kv, runs):
+    @step
+    async def bulky():
+        done.append("x")
+        return bytes(250_000)
+
+    @workflow
+    async def large():
+        return sum([len(await bulky()) for _ in range(20)])
+
+    async with Worker(kv, [large]):
+        total = await runs.result(await runs.start(large, id="r"))
+        assert await forked(runs, "r", 20) == (total, "x")
+    await fill(cluster, kv)
+    async with cluster.client(timeout=2) as hasty:
+        for position in (1, 20):
+            with pytest.raises(QuotaExceeded):
+                await Workflows(hasty).fork("r", from_step=position, fork_id="refused")
+    assert await keys_of(kv, "refused") == []
