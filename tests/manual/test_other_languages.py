@@ -27,7 +27,8 @@ QUIET_NPM["npm_config_prefer_offline"] = "true"
 TSC = "npx tsc --strict --skipLibCheck --module nodenext --target es2022"
 NOT_JSON = {"stream", "restore", "mirror"}  # a WebSocket, and MessagePack from a backup or an archive
 ONLY_REFUSED = {  # a success would need a worker, a running operator or a spare node
-    "readPublished", "retryRun", "cancelOperator", "joinMember", "removeMember", "removeHost", "removeReplica",
+    "readPublished", "forkRun", "retryRun", "cancelOperator", "joinMember", "removeMember", "removeHost",
+    "removeReplica",
 }  # fmt: skip
 
 
