@@ -58,6 +58,8 @@ nav:
       - recipes.md
       - queues.md
       - workflows.md
+      - workflows-schedules.md
+      - workflows-forks.md
       - workflows-sql.md
       - workflows-reference.md
       - workers.md

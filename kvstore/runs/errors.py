@@ -7,12 +7,16 @@ class RunNotFound(NotFound):
     """No run has this id: it was never started, or has been deleted."""
 
 
+class ScheduleNotFound(NotFound):
+    """No schedule has this name."""
+
+
 class RunConflict(Conflict):
     """The run's workflow or status does not allow the operation."""
 
 
 class RolledBack(RunConflict):
-    """The run cannot be retried, because its compensations have completed."""
+    """The run cannot be retried or forked, because its compensations have completed."""
 
 
 class UnreadableRecord(Invalid):

@@ -1,11 +1,14 @@
-"""What users see of a run, in Python and as JSON. Times are real times in Unix seconds, and payloads are decoded."""
+"""What users see of runs and schedules, in Python and as JSON.
+
+Times are real times in Unix seconds, and payloads are decoded.
+"""
 
 from __future__ import annotations
 
 import base64
 import math
 from datetime import datetime
-from typing import Any
+from typing import Any, Literal
 
 import msgspec
 
@@ -36,6 +39,7 @@ class RunInfo(msgspec.Struct, kw_only=True):
     tags: dict[str, str] = {}
     generation: int = 0  # how often the run has continued as new
     priority: int = 0
+    forked_from: str | None = None
 
 
 class TimelineEntry(msgspec.Struct, kw_only=True):
@@ -77,6 +81,32 @@ class RunPage(msgspec.Struct):
     cursor: str | None  # None = finished
 
 
+class ScheduleInfo(msgspec.Struct, kw_only=True):
+    name: str
+    workflow: str
+    cron: str
+    timezone: str
+    overlap: Literal["allow", "skip"]
+    priority: int
+    tags: dict[str, str]
+    paused: bool
+    created_at: float
+    updated_at: float  # by a caller, not by a tick
+    next_tick: float | None  # None while it is paused. In the past until a worker handles it
+    last_tick: float | None  # the last one that started a run
+    last_run: str | None  # that run's id
+    skipped: int  # ticks that came while the last run was unfinished
+
+
+class ScheduleDetail(ScheduleInfo, kw_only=True):
+    input: Any = None
+
+
+class SchedulePage(msgspec.Struct):
+    schedules: list[ScheduleInfo]  # may be empty although more follow
+    cursor: str | None  # None = finished
+
+
 def seconds(time: int | None, corrections: Corrections) -> float | None:
     return None if time is None else corrections.real(time) / 1000
 
@@ -100,6 +130,7 @@ def info_of(run: Run, corrections: Corrections) -> RunInfo:
         tags=run.tags,
         generation=run.generation,
         priority=run.priority,
+        forked_from=run.forked_from or None,
     )
 
 
