@@ -8,15 +8,15 @@ from __future__ import annotations
 
 import functools
 from collections import Counter
-from collections.abc import AsyncIterator, Callable
+from collections.abc import AsyncIterator, Callable, Collection
 from contextlib import closing
 from dataclasses import dataclass, field
-from typing import Any, Literal
+from typing import Any, Literal, cast
 
 from kvstore.client import Client, Item
 from kvstore.runs import gates, queries, store, transitions
 from kvstore.runs.keys import RunKeys
-from kvstore.runs.records import FINISHED, Failure, Run, decode
+from kvstore.runs.records import FINISHED, Entry, Failure, Run, decode
 from kvstore.runs.rules import RULES
 from kvstore.runs.views import RunInfo
 from kvstore.workflows.definitions import Catalog, Workflow, served
@@ -27,6 +27,7 @@ from kvstore.workflows.errors import PayloadError, UnreadableRecord, WorkflowErr
 from kvstore.workflows.metrics import WorkerMetrics
 from kvstore.workflows.supervision.supervisor import Supervisor
 from kvstore.workflows.supervision.watchdog import RunStuck
+from kvstore.workflows.values.checks import Breach, Checks
 
 PROBLEMS_MAX = 10_000
 REASON_CHARACTERS_MAX = 1_000
@@ -34,7 +35,7 @@ READS_MAX = 3
 STUCK_MAX = 3  # runs of one version, each of which takes seconds
 _ENDINGS = ("compensation", "unwind", "cancel", "timeout")  # entries that show that the run was already ending
 
-Kind = Literal["pause", "fail", "missing", "reject", "swap"]
+Kind = Literal["pause", "fail", "missing", "reject", "swap", "breach"]
 Finding = tuple[Kind, str]
 
 
@@ -52,10 +53,33 @@ class CheckReport:
     problem_count: int = 0
     problems: list[RunProblem] = field(default_factory=list)  # the first PROBLEMS_MAX
     unserved: Counter[str] = field(default_factory=Counter)  # the unchecked runs of other workflows, by name
+    breaches: list[RunProblem] = field(default_factory=list)  # of runs that go on, but would pause if they were strict
 
     @property
     def ok(self) -> bool:
         return not self.problem_count
+
+
+class _Listing(Checks):
+    """Keeps the first breach of a run that is not strict, in place of logging it."""
+
+    lists = True
+    finding: Finding | None = None
+
+    def tolerate(self, breach: Breach) -> None:
+        self.finding = self.finding or ("breach", str(breach))
+
+    def arguments_differ(self, entry: Entry, checksums: Collection[int]) -> None:
+        """A call that has the arguments of another gets the wrong result, which is a problem in any workflow."""
+        super().arguments_differ(entry, checksums)
+        for other in filter(None, (self._calls.get((entry.name, one)) for one in checksums)):
+            if entry.status == "waiting" or (other.status, other.value) != (entry.status, entry.value):
+                places = f"at position {entry.position} has the arguments of position {other.position}"
+                self.finding = "swap", f"{entry.kind} {entry.name!r} {places}. Restore the order of the calls"
+
+    @functools.cached_property
+    def _calls(self) -> dict[tuple[str, int], Entry]:
+        return {(one.name, one.arguments): one for one in self.entries.values() if one.arguments}
 
 
 class _Rehearsal(Replay):
@@ -86,13 +110,18 @@ async def _report(
                 report.unserved[run.name] += 1
             continue
         report.checked += 1
-        if finding is not None:
-            problem = RunProblem(run.id, run.name, finding[0], finding[1][:REASON_CHARACTERS_MAX])
-            report.problem_count += 1
-            if len(report.problems) < PROBLEMS_MAX:
-                report.problems.append(problem)
-            if on_problem is not None:
-                on_problem(problem)
+        if finding is None:
+            continue
+        problem = RunProblem(run.id, run.name, finding[0], finding[1][:REASON_CHARACTERS_MAX])
+        if problem.kind == "breach":
+            if len(report.breaches) < PROBLEMS_MAX:
+                report.breaches.append(problem)
+            continue
+        report.problem_count += 1
+        if len(report.problems) < PROBLEMS_MAX:
+            report.problems.append(problem)
+        if on_problem is not None:
+            on_problem(problem)
     return report
 
 
@@ -148,7 +177,9 @@ class _Checker:
             raise
 
     def _replay(self, workflow: Workflow[..., Any], run: Run, contents: store.Contents) -> Finding | None:
-        entries, payloads = contents.journal, self._settings.payloads
+        entries = contents.journal
+        payloads = self._settings.payloads.for_run(run, entries, _Listing)
+        listing = cast(_Listing, payloads.checks)
         claimed = transitions.claimed(run, "", run.updated_at, workflow.version, workflow.code)
         replay = _Rehearsal(claimed, entries, payloads)  # type: ignore[abstract]  # a loop without I/O
         if replay.rules > RULES:
@@ -163,18 +194,22 @@ class _Checker:
         replay.watch = functools.partial(self._supervisor.watch, Journal(self._kv, run, lambda: False, payloads))
         try:
             replay.start(functools.partial(workflow.execute, contents.input or b""), workflow.code)
-            if replay.swap:
-                return "swap", replay.swap
-            if replay.error is None:
-                return _rejection(replay, contents)
-            if any(one.kind in _ENDINGS for one in entries.values()):
-                return None
-            if replay.is_journalled(replay.error):
-                return None  # the call failed under the code that is deployed
-            failure = Failure.of(replay.error)
-            return "fail" if replay.held is None else "pause", f"{failure.type}: {failure.message}"
+            if listing.finding and listing.finding[0] == "swap":
+                return listing.finding
+            problem = _rejection(replay, contents) if replay.error is None else _failure(replay, entries)
+            return problem or listing.finding
         finally:
             replay.discard()
+
+
+def _failure(replay: Replay, entries: dict[str, Entry]) -> Finding | None:
+    assert replay.error is not None
+    if any(one.kind in _ENDINGS for one in entries.values()):
+        return None
+    if replay.is_journalled(replay.error):
+        return None  # the call failed under the code that is deployed
+    failure = Failure.of(replay.error)
+    return "fail" if replay.held is None else "pause", f"{failure.type}: {failure.message}"
 
 
 def _rejection(replay: Replay, contents: store.Contents) -> Finding | None:

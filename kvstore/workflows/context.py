@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import hashlib
 import logging
-from collections.abc import Callable, Coroutine
+from collections.abc import Callable
 from contextvars import ContextVar
 from dataclasses import dataclass, field
 from typing import Any
@@ -23,9 +23,6 @@ class AttemptState:
 
     def beat(self, details: Any) -> None:
         """Record a heartbeat."""
-
-    def expect_await(self, step: str, call: Coroutine[Any, Any, Any]) -> None:
-        """A plain step has called another step, which does nothing unless an event loop runs the call."""
 
     def earlier_details(self) -> Any:
         return self._details

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import copy
 import functools
 import inspect
@@ -26,18 +27,21 @@ from typing import (
     overload,
 )
 
+from msgspec.structs import replace
+
 from kvstore.client import Transaction
 from kvstore.runs.keys import escape_name
 from kvstore.runs.limits import STEP_CONCURRENCY_MAX, TIME_MAX
 from kvstore.runs.records import Entry, Run
-from kvstore.workflows import logs, methods, testing
+from kvstore.workflows import methods, origins, testing
 from kvstore.workflows.context import CURRENT
 from kvstore.workflows.cron_schedule import Schedule
 from kvstore.workflows.engine.replay import Replay, running
 from kvstore.workflows.errors import PayloadError, RunCancelled, RunFailed
 from kvstore.workflows.flow import Flow, LimitKey, RateLimit, digest, limit_of
-from kvstore.workflows.values import failures
-from kvstore.workflows.values.copies import checksum, copy_arguments
+from kvstore.workflows.values import failures, marks
+from kvstore.workflows.values.checks import Breach, calling_run
+from kvstore.workflows.values.copies import checksum, checksum_of_0_5, copy_arguments
 from kvstore.workflows.values.payload import Payloads, Signature
 
 P = ParamSpec("P")
@@ -48,6 +52,7 @@ Duration = float | timedelta
 Errors = type[Exception] | tuple[type[Exception], ...]
 
 RETENTION = timedelta(days=7)
+_RETRY = "Then retry the run"
 
 
 def seconds(duration: Duration, what: str) -> float:
@@ -71,9 +76,22 @@ def _count(value: int, what: str) -> int:
     return value
 
 
-def _checksum(replay: Replay, args: tuple[Any, ...], kwargs: dict[str, Any]) -> int:
-    """With a codec there is none, since it would let a reader test guesses of the arguments."""
-    return 0 if replay.payloads.codec else checksum(args, kwargs)
+def _issue(
+    replay: Replay, kind: str, name: str, request: Any, args: tuple[Any, ...], kwargs: dict[str, Any]
+) -> tuple[asyncio.Future[Entry], Entry | None]:
+    """Make a call. Also returns its entry if the journal has one, whose arguments must be the same."""
+    payloads = replay.payloads
+    # With a codec there is no checksum, since it would let a reader test guesses of the arguments.
+    arguments = 0 if payloads.codec else checksum(args, kwargs)
+    future = replay.call(kind, name, request, arguments=arguments)
+    if not replay.issued or (call := replay.issued[-1]).future is not future:
+        return future, None
+    entry = payloads.checks.entries.get(call.position)
+    if entry and arguments and entry.arguments not in (0, arguments):
+        checksums = arguments, checksum_of_0_5(args, kwargs)
+        if entry.arguments not in checksums:
+            payloads.checks.arguments_differ(entry, checksums)
+    return future, entry
 
 
 def _code_of(function: Callable[..., Any]) -> int:
@@ -84,7 +102,7 @@ def _code_of(function: Callable[..., Any]) -> int:
 
 
 class _Definition:
-    def __init__(self, function: Callable[..., Any], name: str | None, kind: str) -> None:
+    def __init__(self, function: Callable[..., Any], name: str | None, kind: str, *, strict: bool = False) -> None:
         function, self.receiver = methods.unwrap(function)  # None once it is bound
         if not callable(function) or inspect.isgeneratorfunction(function) or inspect.isasyncgenfunction(function):
             raise TypeError(f"@{kind} takes a function that is not a generator, and options by keyword")
@@ -94,7 +112,8 @@ class _Definition:
         self.name: str = getattr(function, "__name__", "") if name is None else name
         escape_name(self.name, f"{kind} name")
         self._label = f"{kind} {self.name!r}"
-        self.signature = Signature(MethodType(function, self) if self.receiver else function, self._label)
+        called = MethodType(function, self) if self.receiver else function
+        self.signature = Signature(called, self._label, strict=strict)
         self.signature.check_definition(parameters=kind == "workflow")
 
     def __repr__(self) -> str:
@@ -125,10 +144,16 @@ class _Definition:
         return self.bound_to(args[0], type(args[0])), args[1:]
 
     def _result(self, replay: Replay, entry: Entry) -> Any:
+        mark = b""
+        if entry.validated.startswith(marks.PREFIX):
+            mark, entry = entry.validated, replace(entry, validated=b"")
         try:
-            return replay.receive(entry, lambda data: self.signature.receive_result(data, replay.payloads))
+            value = replay.receive(entry, lambda data: self.signature.receive_result(data, replay.payloads))
         except PayloadError as error:
             replay.refuse(f"{error}. Correct the type hint, and then retry the run")
+        if mark:
+            marks.check(mark, value, replay.payloads)
+        return value
 
 
 class Workflow(_Definition, Generic[P, R]):
@@ -149,14 +174,18 @@ class Workflow(_Definition, Generic[P, R]):
         concurrency: int | None = None,
         rate_limit: RateLimit | None = None,
         limit_key: LimitKey | None = None,
+        strict: bool = False,
     ) -> None:
-        super().__init__(function, name, "workflow")
+        if type(strict) is not bool:
+            raise TypeError(f"strict must be True or False, not {strict!r:.60}")
+        super().__init__(function, name, "workflow", strict=strict)
+        self.strict = strict
         if not inspect.iscoroutinefunction(self.function):
             raise TypeError(f"{self._label} must be defined with `async def`")
         if cron is not None:
             Schedule(cron, timezone)
-        self.origin = methods.origin_of(self.function, getattr(self.function, "__self__", None)) if name is None else ()
         self.version = _count(version, "version")
+        self.origin = origins.register(self.function, self.name, version) if name is None else ()
         self.code = _code_of(self.function)
         self.timeout = None if timeout is None else _period(timeout, "timeout")
         self.retention = None if retention is None else _period(retention, "retention", zero=True)
@@ -178,7 +207,7 @@ class Workflow(_Definition, Generic[P, R]):
     def bound_to(self, instance: object, owner: type | None = None) -> Self:
         bound = super().bound_to(instance, owner)
         if bound is not self and self.origin:
-            bound.origin = methods.origin_of(self.function, cast(MethodType, bound.function).__self__)
+            bound.origin = origins.bound(self.origin, cast(MethodType, bound.function).__self__)
         return bound
 
     @overload
@@ -198,9 +227,12 @@ class Workflow(_Definition, Generic[P, R]):
         bound, rest = self.bound_to_first(args)  # the child runs on the instance that its worker was given
         replay = running(self._label, ": start a run with Workflows(kv).start()")
         arguments = self.signature.encode_arguments(rest, kwargs, replay.payloads)
-        entry = await replay.call(
-            "child", self.name, (self.version, arguments, bound.origin), arguments=_checksum(replay, rest, kwargs)
-        )
+        future, known = _issue(replay, "child", self.name, (self.version, arguments, bound.origin), rest, kwargs)
+        if known is None:  # the child would pause, and leave this run waiting
+            ours = replay.payloads.checks.served.get((self.name, self.version), ())
+            if (clash := origins.clash(self.name, self.version, ours, bound.origin)) and clash.certain:
+                replay.refuse(f"the worker serves another workflow than the run calls. {clash.breach}. {_RETRY}")
+        entry = await future
         if entry.status != "completed":
             raise replay.raised(
                 (RunFailed if entry.status == "failed" else RunCancelled)(entry.ref, entry.error), entry
@@ -216,15 +248,24 @@ class Workflow(_Definition, Generic[P, R]):
     async def execute(self, arguments: bytes) -> bytes:
         """Call the function with a run's stored input, and encode its result."""
         replay = running(self._label)
-        if problem := methods.clash(self.name, self.origin, replay.run.origin):
-            replay.refuse(f"the run was started for another class. {problem}. Then retry the run")
+        checks = replay.payloads.checks
+        if checks.run is not None:  # runs of release 0.3.0 keep its rules
+            checks.strict = (checks.strict or self.strict) and replay.payloads.rules
+        if clash := origins.clash(self.name, self.version, self.origin, replay.run.origin):
+            if clash.certain:
+                replay.refuse(f"the run was started for another workflow. {clash.breach}. {_RETRY}")
+            if not replay.run.generation:  # a later one may have moved to a version in another module
+                checks.report(clash.breach)
         replay.signature = self.signature
         payloads = replay.payloads.reading(noted=replay.run.noted)
         args, kwargs = replay.receive_input(arguments, lambda data: self.signature.receive_arguments(data, payloads))
-        # Storing a default instead would expose a settings object, and keep it from changing.
-        for parameter in self.signature.unstable_defaults(args, kwargs):
-            logs.default_unstored(self.name, parameter)
-        return self.signature.encode_result(await self.function(*args, **kwargs), replay.payloads)
+        result = await self.function(*args, **kwargs)
+        required = replay.required  # the code never sees what is read back, so that needs no guard
+        written = self.signature.write_result(result, replay.payloads)
+        replay.required = required
+        if written.breach:
+            checks.report(written.breach)
+        return written.data
 
 
 Catalog = Mapping[str, Mapping[int, Workflow[..., Any]]]  # a worker's workflows, by name and version
@@ -283,10 +324,7 @@ class Step(_Definition, Generic[P, R]):
         return self.bound_to(instance, owner)
 
     def __call__(self, /, *args: P.args, **kwargs: P.kwargs) -> Coroutine[Any, Any, R]:
-        call = self._call(args, kwargs)
-        if (context := CURRENT.get()) and context.threaded:
-            context.progress.expect_await(self.name, call)
-        return call
+        return self._call(args, kwargs)
 
     async def _call(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> R:
         bound, rest = self.bound_to_first(args)
@@ -302,8 +340,7 @@ class Step(_Definition, Generic[P, R]):
             self.signature.check_step(replay.payloads)
         except PayloadError as error:
             replay.refuse(f"{error}. Then retry the run")
-        arguments = _checksum(replay, invocation.args, invocation.kwargs)
-        entry = await replay.call(kind, self.name, invocation, arguments=arguments)
+        entry = await _issue(replay, kind, self.name, invocation, invocation.args, invocation.kwargs)[0]
         if entry.status == "failed" and entry.error:
             raise replay.raised(failures.rebuild(replay.payloads.open(entry.value or b""), entry.error, replay), entry)
         return cast(R, self._result(replay, entry))
@@ -315,7 +352,13 @@ class Invocation(NamedTuple):
     kwargs: dict[str, Any]
 
     def copy(self, rules: int) -> Invocation:
-        return Invocation(self.step, *copy_arguments(self.args, self.kwargs, rules))
+        return Invocation(self.step, *copy_arguments(self.args, self.kwargs, rules, self._report_shared))
+
+    def _report_shared(self, kind: type) -> None:
+        if isinstance(replay := calling_run(), Replay):  # and not for the further copy of each attempt
+            problem = f"hold a {kind.__name__}, which cannot be copied, so a replay misses what the step does to it"
+            remedy = "Pass data, such as a list for an iterator, and let the step reach clients and pools by itself"
+            replay.payloads.checks.report(Breach(f"the arguments of step {self.step.name!r}", problem, remedy))
 
 
 class WorkflowOptions(TypedDict, total=False):
@@ -330,6 +373,7 @@ class WorkflowOptions(TypedDict, total=False):
     concurrency: int | None
     rate_limit: RateLimit | None
     limit_key: LimitKey | None
+    strict: bool
 
 
 class StepOptions(TypedDict, total=False):
@@ -375,6 +419,9 @@ def workflow(function: Any = None, /, **options: Any) -> Any:
     `overlap="skip"`, a tick starts none while the schedule's previous run is unfinished.
 
     With `on_error="pause"`, an unhandled exception other than FailRun pauses the run instead of rolling it back.
+
+    With `strict`, the run pauses where a value would change: one that does not read back equal by its type hint, a
+    stored field that its class lacks, or arguments of a step that differ on replay. Otherwise that is logged once.
 
     Across all workers, at most `concurrency` runs have begun and not finished, and with `rate_limit=(n, seconds)` at
     most n begin in any such period. `limit_key` takes the workflow's arguments; each of its values has its own limits.

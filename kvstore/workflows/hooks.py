@@ -7,9 +7,7 @@ Invariant: a hook sees the exceptions that pass through it, but can neither supp
 from __future__ import annotations
 
 import asyncio
-import functools
 import inspect
-import sys
 from collections.abc import AsyncIterator, Callable, Iterator
 from contextlib import AbstractAsyncContextManager, AbstractContextManager, asynccontextmanager, contextmanager
 from contextvars import Context, copy_context
@@ -38,13 +36,6 @@ def checked(hook: Hook | None, name: str) -> Callable[[Any], Manager] | None:
             continue
         return hook if count else lambda _: hook()
     raise TypeError(f"{name} must take one argument, or none")
-
-
-@functools.cache  # once
-def warn_of_thread() -> None:
-    """An async hook that commits a thread's session would commit its own, which is empty, without any error."""
-    if sys.modules.keys() & {"django.db", "sqlalchemy.orm"}:
-        log.warning("the async around_step hook cannot commit or close the SQL session of a plain step's thread")
 
 
 class Entered:

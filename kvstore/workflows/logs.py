@@ -7,7 +7,6 @@ Invariant: messages quote ids, names and error texts, so that no formatter lets 
 from __future__ import annotations
 
 import asyncio
-import functools
 import logging
 from collections.abc import MutableMapping, Sequence
 from typing import Any
@@ -99,11 +98,6 @@ def signals_unseen(run: Run, names: Sequence[str]) -> None:
         log.warning(text, run.id, len(names), sorted(set(names))[:10], extra=fields(run.id, run.name))
 
 
-def thread_left(run: Run, entry: Entry) -> None:
-    text = "step %r was interrupted, but its call of asyncio.to_thread runs on, outside all limits: use a plain step"
-    log.warning(text, entry.name, extra=fields(run.id, run.name, entry.name, entry.attempts))
-
-
 def step_awaited(run: Run, step: str, seconds: float) -> None:
     text = "run %r has given up step %r, but keeps its slot until that step returns, for %g s at most"
     log.warning(text, run.id, step, seconds, extra=fields(run.id, run.name))
@@ -112,11 +106,6 @@ def step_awaited(run: Run, step: str, seconds: float) -> None:
 def step_outlasts(run: Run, step: str, seconds: float) -> None:
     text = "run %r no longer waits for step %r, which it gave up %g s ago: later steps and runs may overlap it"
     log.warning(text, run.id, step, seconds, extra=fields(run.id, run.name))
-
-
-def steps_unawaited(run: Run, entry: Entry, names: Sequence[str]) -> None:
-    text = "plain step %r called the steps %r, which did not run: it cannot await them, so call their `function`"
-    log.error(text, entry.name, names, extra=fields(run.id, run.name, entry.name, entry.attempts))
 
 
 def steps_cut_short(run: Run, names: set[str]) -> None:
@@ -128,12 +117,6 @@ def steps_cut_short(run: Run, names: set[str]) -> None:
 def steps_not_repeated(run: Run, names: set[str]) -> None:
     text = "run %r stops without repeating its steps %r, which may have ended its workers: they may have had an effect"
     log.warning(text, run.id, sorted(names)[:10], extra=fields(run.id, run.name))
-
-
-@functools.lru_cache(1024)  # once
-def default_unstored(workflow: str, parameter: str) -> None:
-    text = "workflow %r uses the default of %r, which is not stored, so a replay may get another value: pass it instead"
-    log.warning(text, workflow, parameter)
 
 
 def calls_swapped(run: Run, problem: str) -> None:

@@ -17,7 +17,7 @@ from kvstore.recipes.retrier import Retrier
 from kvstore.recipes.tasks import spawn, stop
 from kvstore.runs import queries
 from kvstore.runs.records import Run
-from kvstore.workflows import hooks, methods
+from kvstore.workflows import hooks, origins
 from kvstore.workflows.check import CheckReport, RunProblem, check_runs
 from kvstore.workflows.client import Workflows
 from kvstore.workflows.definitions import Catalog, Workflow
@@ -28,6 +28,7 @@ from kvstore.workflows.errors import WorkflowError
 from kvstore.workflows.metrics import WorkerMetrics
 from kvstore.workflows.outcomes import Ending
 from kvstore.workflows.supervision.supervisor import Supervisor
+from kvstore.workflows.values.checks import Checks
 from kvstore.workflows.values.hints import Converter
 from kvstore.workflows.values.payload import Codec, Payloads
 from kvstore.workflows.worker_tasks import log
@@ -47,6 +48,7 @@ class Worker(Resource[C]):
 
     `around_step(context)` and `lifespan(worker)` return context managers, plain or async, that surround each attempt
     of a step and the worker's life. With `debug`, code may block for any time without losing its run.
+    `strict` makes all of its workflows strict.
     """
 
     def __init__(
@@ -62,6 +64,7 @@ class Worker(Resource[C]):
         around_step: hooks.Hook | None = None,
         lifespan: hooks.Hook | None = None,
         debug: bool = False,
+        strict: bool = False,
     ) -> None:
         super().__init__(kv)
         if type(concurrency) is not int or not 1 <= concurrency <= CONCURRENCY_MAX:
@@ -70,9 +73,12 @@ class Worker(Resource[C]):
             raise ValueError(f"lease_ttl must be a positive number of seconds, not {lease_ttl!r}")
         if not 0 <= shutdown_timeout < math.inf:
             raise ValueError(f"shutdown_timeout must be finite and at least 0 seconds, not {shutdown_timeout!r}")
+        if type(strict) is not bool:
+            raise TypeError(f"strict must be True or False, not {strict!r:.60}")
         catalog = _catalog(workflows)
         metrics = WorkerMetrics(catalog)
-        payloads = Payloads.of(converter, codec)
+        served = {(one.name, one.version): one.origin for versions in catalog.values() for one in versions.values()}
+        payloads = Payloads.of(converter, codec, Checks(strict, served))
         for versions in catalog.values():
             for workflow in versions.values():
                 workflow.signature.check_workflow(payloads)
@@ -152,11 +158,11 @@ class Worker(Resource[C]):
 
     async def _refuse_namesakes(self, kv: Client) -> None:
         """Workers of both classes would claim the runs of each, and pause half of them."""
-        origins = self._settings.origins
-        for peer in (await queries.workers(kv)).values() if origins else ():
+        ours = {name: origin for name, origin in self._settings.origins.items() if len(origin) > 1}  # of methods
+        for peer in (await queries.workers(kv)).values() if ours else ():
             for name, theirs in peer.origins.items():
-                if problem := methods.clash(name, origins.get(name, ()), theirs):
-                    raise WorkflowError(f"another worker serves a workflow of the same name. {problem}")
+                if breach := origins.unrelated_classes(name, ours.get(name, ()), theirs):
+                    raise WorkflowError(f"another worker serves a workflow of the same name. {breach}")
 
     async def _join(self, kv: Client, supervisor: Supervisor, retrier: Retrier) -> None:
         membership = Membership(kv, self._settings, supervisor, retrier)
@@ -209,6 +215,7 @@ class EagerWorkflows(Workflows[C]):
 
     def __init__(self, kv: C, payloads: Payloads, membership: Callable[[], Membership | None]) -> None:
         super().__init__(kv, converter=payloads.converter, codec=payloads.codec)
+        self._payloads = payloads  # with the worker's `strict`
         self._membership = membership
 
     async def _create(self, kv: Client, run: Run, arguments: bytes) -> None:

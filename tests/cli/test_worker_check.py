@@ -27,6 +27,10 @@ class Shop:
         await self.charge()
 
 shop = Shop()
+
+@workflow
+async def pair():
+    return 1, 2
 """
 
 
@@ -67,4 +71,14 @@ async def test_reports_problems_survives_a_loop_and_changes_nothing(tmp_path):
         problems = {problem["id"]: problem["kind"] for problem in json.loads(output)["problems"]}
         assert problems == {"malformed": "fail", "looping": "pause"}
         assert [item async for item in kv.scan(prefix="")] == before
+        for run_id in ("malformed", "looping"):
+            await runs.delete(run_id, force=True)
+        await runs.start("pair", id="changing")
+        breach = "the result of workflow 'pair' changes: tuple arrives as list"
+        code, output = await check()
+        assert (code, f"changing (pair) would pause if it were strict: {breach}" in output) == (0, True)
+        assert output.endswith("no problems, but 1 would pause with --strict\n")
+        assert [one["id"] for one in json.loads((await check("-o", "json"))[1])["breaches"]] == ["changing"]
+        code, output = await check("--strict")
+        assert (code, f"changing (pair) would pause: {breach}" in output) == (1, True)
     assert not (tmp_path / "charged").exists()

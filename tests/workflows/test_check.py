@@ -2,7 +2,6 @@
 
 import asyncio
 import logging
-from unittest import TestCase
 
 from kvstore.workflows import Worker, compensate, current, patched, sleep, step, wait_signal, workflow
 from tests.workflows.simulated import job, reach, simulated, work
@@ -88,11 +87,6 @@ async def test_calls_of_one_step_that_change_places_are_reported(cluster, kv, ru
     assert await verdicts(kv, calling(net | {"time": 1}, tax, free, gift)) == {}
     swapped = calling(tax, net, free, gift)
     assert await verdicts(kv, swapped) == {"a": "swap"}
-    with TestCase().assertLogs("kvstore.workflows.worker", "WARNING") as logged:
-        async with Worker(kv, [swapped]):
-            await runs.signal("a", "go")
-            await runs.result("a")
-    assert "run 'a' does not replay as it ran: step 'price' at position 1.1" in logged.output[0]
 
 
 @simulated

@@ -63,7 +63,7 @@ def test_a_dropped_field_is_reported_once(family, hinted, caplog):
     assert not caplog.text
     for _ in range(2):
         assert signature(list[old]).decode_result(stored) == [old(id=1)]
-    assert caplog.text.count(f"{name} was stored with the field 'currency'") == 1
+    assert caplog.text.count(f"{name}.currency was stored, but") == 1
 
 
 @pytest.mark.parametrize("family", FAMILIES)

@@ -6,7 +6,6 @@ import logging
 import sqlite3
 import threading
 from collections import defaultdict, deque
-from collections.abc import Iterable
 from dataclasses import dataclass
 from pathlib import Path
 from types import SimpleNamespace
@@ -19,7 +18,6 @@ import pytest
 
 from kvstore.runs.rules import GUARD, RULES
 from kvstore.workflows import compensate, sleep, step, workflow
-from kvstore.workflows.values import copies
 from kvstore.workflows.values.copies import copy_arguments
 from tests.workflows.driver import driven
 
@@ -136,16 +134,3 @@ async def test_each_attempt_and_compensation_gets_the_value_of_the_call(driver):
     await driver.execute(run_id := await driver.start(order), order)
     assert seen == [("first", ["a"])] * 2 + [("before", ["a", "b"]), ("after", ["a", "b"]), ("undo", ["a"])]
     assert GUARD in await driver.journal(run_id)
-
-
-def test_a_shared_iterator_is_reported(caplog):
-    class Batch(pydantic.BaseModel):
-        items: Iterable[int]
-
-    copies._warn_of_iterator.cache_clear()
-    with open(__file__) as file:
-        copy_arguments((file, iter([1])), {}, RULES)
-    assert not caplog.text
-    for _ in range(2):
-        copy_arguments(((one for one in [1]), Batch(items=[1])), {}, RULES)
-    assert (caplog.text.count("hold a generator"), caplog.text.count("hold a ValidatorIterator")) == (1, 1)

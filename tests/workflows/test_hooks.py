@@ -15,7 +15,7 @@ import pytest
 from kvstore.cli.server.worker_modules import load_hooks
 from kvstore.testing import ThreadedCluster
 from kvstore.testing.polling import eventually
-from kvstore.workflows import PayloadError, RunFailed, Worker, current, hooks, step, wait_signal, workflow
+from kvstore.workflows import PayloadError, RunFailed, Worker, current, step, wait_signal, workflow
 from tests.workflows.simulated import job, simulated
 
 TENANT = contextvars.ContextVar("tenant", default=None)
@@ -504,15 +504,3 @@ async def test_a_rollback_outlasts_a_second_cancellation_and_a_shutdown(cluster,
         await runs.result(await runs.start(impatient))
         await asyncio.sleep(5)
     assert events == ["rolled back", "rolled back", "closed"]
-
-
-def test_an_async_hook_around_a_plain_step_is_reported_once_beside_an_orm(monkeypatch, caplog):
-    async def main(cluster, kv, runs):
-        async with Worker(kv, [flow], around_step=async_hook):
-            for _ in range(2):
-                await runs.result(await runs.start(flow))
-
-    monkeypatch.setitem(sys.modules, "sqlalchemy.orm", sys.modules.get("sqlalchemy.orm"))
-    hooks.warn_of_thread.cache_clear()
-    simulated(main)()
-    assert caplog.text.count("cannot commit or close the SQL session") == 1

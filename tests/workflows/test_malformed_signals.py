@@ -240,8 +240,8 @@ async def test_a_senders_own_class_is_read_by_its_fields_with_one_warning(driver
         await driver.signal(run_id, "approved", sent)
         await driver.execute(run_id, order)
         assert await driver.result(run_id) == "ada"
-    assert caplog.text.count("wait for their union") == 1
-    assert "sent as 'ApprovalForm', and is read as Approval" in caplog.text
+    assert caplog.text.count("signal 'approved' changes") == 1
+    assert "ApprovalForm arrives as Approval" in caplog.text
 
 
 @dataclass(frozen=True)

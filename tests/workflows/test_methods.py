@@ -252,7 +252,7 @@ async def test_a_run_never_executes_a_method_of_an_unrelated_class(cluster, kv, 
     for other in (Shipping(), Packing()):
         run_id = await runs.start(Billing().run)
         async with Worker(kv, [other.run]):
-            with pytest.raises(RunPaused, match=r"started for another class.* and Billing\.run both have"):
+            with pytest.raises(RunPaused, match=r"started for another workflow.* and Billing\.run both have"):
                 await runs.result(run_id)
             with pytest.raises(WorkflowError, match="another worker serves a workflow of the same name"):
                 await Worker(kv, [Billing().run]).__aenter__()

@@ -100,22 +100,6 @@ def test_the_values_of_a_dict_stay_with_their_keys():
     assert payload.PLAIN.receive(first.validated, Tokens, "the order").value.tokens == first.value.tokens
 
 
-@pytest.mark.parametrize(
-    ("default", "varies"), [(Base(), True), (Line(), True), ([], True), (uuid4(), True), (5, False), (None, False)]
-)
-@driven
-async def test_a_default_that_may_vary_is_reported_once(driver, caplog, default, varies):
-    @workflow(name=f"flow-{uuid4().hex}")
-    async def flow(value=default):
-        await sleep(60)
-        return value is default
-
-    assert await driver.complete(flow, "given") is False
-    assert "not stored" not in caplog.text
-    assert await driver.complete(flow) is True
-    assert caplog.text.count("uses the default of 'value', which is not stored") == varies
-
-
 def test_a_replay_leaves_a_shared_container_alone():
     rates = {"EUR": [1]}
 

@@ -2,8 +2,6 @@
 
 import asyncio
 import math
-import time
-from contextlib import suppress
 
 import pytest
 
@@ -338,25 +336,6 @@ def test_a_step_that_cancels_its_own_task_does_not_stop_its_run(transactional, e
     assert attempts == [1, 2] or (attempts, ending) == ([1], "returns")
 
 
-@pytest.mark.parametrize(("timeout", "patience", "warnings"), [(1, 9, 1), (9, 1, 1), (9, 9, 0)])
-def test_a_thread_that_an_async_step_leaves_behind_is_reported(timeout, patience, warnings, caplog):
-    @step(timeout=timeout, retries=0)
-    async def blocking():
-        await asyncio.to_thread(time.sleep, 3)
-
-    @workflow
-    async def flow():
-        with suppress(TimeoutError):
-            await asyncio.wait_for(blocking(), patience)
-
-    async def main(cluster, kv, runs):
-        async with Worker(kv, [flow]):
-            await runs.result(await runs.start(flow))
-
-    simulated(main)()
-    assert caplog.text.count("asyncio.to_thread runs on") == warnings
-
-
 @simulated
 async def test_generator_exit_is_a_failure_like_any_other(cluster, kv, runs):
     @step(retries=0)
@@ -372,31 +351,3 @@ async def test_generator_exit_is_a_failure_like_any_other(cluster, kv, runs):
         for in_step in (True, False):
             with pytest.raises(RunFailed, match="GeneratorExit"):
                 await runs.result(await runs.start(flow, in_step))
-
-
-@pytest.mark.parametrize(("form", "runs_it"), [("dropped", False), ("returned", True), ("function", True)])
-def test_a_step_that_a_plain_step_calls_without_effect_is_reported(form, runs_it, caplog):
-    @step
-    def audit():
-        audits.append(1)
-
-    @step
-    def outer():
-        call = audit.function() if form == "function" else audit()
-        if form == "returned":
-            return call
-        return dropped.append(call)
-
-    @workflow
-    async def flow():
-        await outer()
-
-    async def main(cluster, kv, runs):
-        async with Worker(kv, [flow]):
-            await runs.result(await runs.start(flow))
-
-    audits, dropped = [], []
-    simulated(main)()
-    assert (bool(audits), "called the steps ['audit'], which did not run" in caplog.text) == (runs_it, not runs_it)
-    for call in filter(None, dropped):
-        call.close()

@@ -19,6 +19,7 @@ _VERDICTS = {
     "missing": "would not run",
     "reject": "would reject a signal",
     "swap": "would swap results",
+    "breach": "would pause if it were strict",
 }
 
 
@@ -35,12 +36,16 @@ async def check_deployment(kv: Client, worker: Worker[Client], *, as_json: bool)
         raise failure.from_error(error, reading=True) from None
     if as_json:
         counts = {"ok": report.ok, "checked": report.checked, "problem_count": report.problem_count}
-        print_json({**counts, "problems": [asdict(one) for one in report.problems], "unserved": dict(report.unserved)})
+        listed = {"problems": list(map(asdict, report.problems)), "breaches": list(map(asdict, report.breaches))}
+        print_json({**counts, **listed, "unserved": dict(report.unserved)})
     else:
+        for breach in report.breaches:
+            print_problem(breach)
         for name, count in sorted(report.unserved.items()):
             warn(f"skipped {counted(count, 'run')} of workflow {name!r}, which this code does not define")
     checked = counted(report.checked, "unfinished run")
     if not report.ok:
         raise failure.CommandFailed("CHECK_FAILED", f"{report.problem_count:,} of {checked} cannot continue")
     if not as_json:
-        click.echo(f"checked {checked}: no problems")
+        strictly = f", but {len(report.breaches):,} would pause with --strict" if report.breaches else ""
+        click.echo(f"checked {checked}: no problems{strictly}")

@@ -7,7 +7,6 @@ import concurrent.futures
 import functools
 import inspect
 import math
-import sys
 from collections.abc import Awaitable, Callable, Coroutine
 from contextlib import AbstractAsyncContextManager, AbstractContextManager, nullcontext
 from typing import Any, TypeVar
@@ -17,7 +16,7 @@ from msgspec.structs import replace
 from kvstore.client import Found, Get, Transaction, TransactionTooSlow, Unauthenticated
 from kvstore.recipes import no_room
 from kvstore.recipes.django_connections import RecycledConnections, refuse_quiet_rollback, repair_async_connections
-from kvstore.recipes.tasks import has_left_a_thread, is_closing, is_ctrl_c, spawn
+from kvstore.recipes.tasks import is_closing, is_ctrl_c, spawn
 from kvstore.runs.limits import TIME_MAX
 from kvstore.runs.records import Entry, Failure, decode, encode
 from kvstore.runs.transitions import Transition
@@ -32,7 +31,7 @@ from kvstore.workflows.engine.variables import within
 from kvstore.workflows.errors import CodecError, FailRun, PayloadError
 from kvstore.workflows.supervision.forks import Unforked
 from kvstore.workflows.supervision.supervisor import CLEANUP_SECONDS, Supervisor
-from kvstore.workflows.values import failures
+from kvstore.workflows.values import failures, marks
 
 E = TypeVar("E", Entry, Entry | None)
 
@@ -251,8 +250,6 @@ class Attempt:
                         self._require_wanted(None if on_loop is _NOTHING else result)
                     finally:
                         self._leaving_hook = on_loop is not _NOTHING
-                        if has_left_a_thread(sys.exception()):
-                            logs.thread_left(self._journal.run, self._entry)
         except Exception as error:
             if timeout and timeout.expired() and (progress.saw_cancellation or isinstance(error, TimeoutError)):
                 raise self._timed_out(limit or 0) from error
@@ -273,9 +270,11 @@ class Attempt:
             progress.end()
             if CURRENT.get() is self._context:
                 CURRENT.set(previous)
-        if step.threaded and (unawaited := progress.unawaited_steps()):
-            logs.steps_unawaited(self._journal.run, self._entry, unawaited)
-        return replace(self._entry, value=step.signature.encode_result(result, self._journal.payloads))
+        # Invariant: a result that would change is stored all the same, so that the step is not repeated.
+        payloads = self._journal.payloads
+        written = step.signature.write_result(result, payloads)
+        mark = marks.make(written, payloads) if written.breach and self._entry.kind == "step" else b""
+        return replace(self._entry, value=written.data, validated=mark)
 
     def _on_thread(self, call: Callable[[], Any], hook: AbstractContextManager[object]) -> Any:
         if not self._thread.set_running_or_notify_cancel():
@@ -327,8 +326,6 @@ class Attempt:
         manager = around(self._context)
         if self._step.threaded and isinstance(manager, AbstractContextManager):
             return _NOTHING, hooks.Entered(manager)
-        if self._step.threaded:
-            hooks.warn_of_thread()
         return hooks.Entered(manager), _NOTHING
 
     def _timed_out(self, limit: float) -> TimeoutError:

@@ -61,7 +61,6 @@ def is_outage(error: BaseException | None) -> bool:
 
 class Journal:
     def __init__(self, kv: Client, run: Run, lost: Callable[[], bool], payloads: Payloads = PLAIN) -> None:
-        self.payloads = payloads
         self._lost = lost
         self.kv = kv
         self.run = run
@@ -70,6 +69,7 @@ class Journal:
         self.input = b""
         self.rules = run.rules  # final after `load`
         self.entries: dict[str, Entry] = {}
+        self.payloads = payloads.for_run(run, self.entries)
         self.unwritten: deque[Transition] = deque()
         self.signals: dict[str, list[Message]] = {}  # unread, by name and in order of arrival
         self.children: dict[str, Message] = {}  # by position

@@ -1,19 +1,16 @@
 """Judges a stored instance whose class had other fields.
 
 Invariant: no stored field is dropped in silence. A reader cannot tell whether its class has lost that field, or the
-           sender's is newer, so it warns, and goes on.
+           sender's is newer, so either is a breach: see checks.
 """
 
 from __future__ import annotations
 
-import functools
-import logging
 from collections.abc import Collection
 from typing import Any
 
+from kvstore.workflows.values.checks import Breach, notice
 from kvstore.workflows.values.instances import ClassLayout, plan_of
-
-log = logging.getLogger("kvstore.workflows")
 
 
 class LosesFields(ValueError):
@@ -41,10 +38,6 @@ def check_layout(name: str, keys: Collection[Any], records: tuple[type, ...]) ->
             report_dropped(name, lost[0])
 
 
-@functools.lru_cache(1024)  # once
 def report_dropped(name: str, field: str) -> None:
-    text = (
-        "%s was stored with the field %r, which its class in this process lacks. If the field is new, this process "
-        "drops its value: upgrade workers before callers, or give the workflow a new version"
-    )
-    log.warning(text, name, field)
+    remedy = "Keep a field until its runs have finished, and upgrade workers before callers send a new one"
+    notice(Breach(f"{name}.{field}", "was stored, but the class in this process lacks that field", remedy))

@@ -11,7 +11,6 @@ import copy
 import dataclasses
 import datetime
 import enum
-import functools
 import gc
 import inspect
 import io
@@ -19,7 +18,7 @@ import logging
 import types
 import zlib
 from collections import ChainMap, UserDict, UserList, deque
-from collections.abc import AsyncIterator, Iterable, Iterator
+from collections.abc import Callable, Iterable
 from contextlib import suppress
 from decimal import Decimal
 from pathlib import PurePath
@@ -28,6 +27,7 @@ from uuid import UUID
 
 import msgspec
 
+from kvstore.workflows.values.differences import fingerprint
 from kvstore.workflows.values.hints import SCALARS, declares_fields, package_of
 from kvstore.workflows.values.unstored import Unstored
 
@@ -38,26 +38,52 @@ _CONSTANTS = (
 )
 _CONTAINERS = (list, tuple, dict, set, frozenset, deque, ChainMap, UserDict, UserList, types.SimpleNamespace)
 _RESOURCE_PACKAGES = frozenset({"asyncio", "_asyncio", "concurrent", "multiprocessing", "queue", "threading"})
-_DATA = msgspec.msgpack.Encoder(enc_hook=lambda value: vars(value) if declares_fields(type(value)) else None)
+
 
 Arguments = tuple[tuple[Any, ...], dict[str, Any]]
 
 
-def copy_arguments(args: tuple[Any, ...], kwargs: dict[str, Any], rules: int) -> Arguments:
+def _as_data(value: Any) -> Any:
+    return vars(value) if declares_fields(type(value)) else None
+
+
+_SORTED = msgspec.msgpack.Encoder(enc_hook=_as_data, order="deterministic")
+_UNSORTED = msgspec.msgpack.Encoder(enc_hook=_as_data)
+
+
+def copy_arguments(
+    args: tuple[Any, ...], kwargs: dict[str, Any], rules: int, on_shared: Callable[[type], object] | None = None
+) -> Arguments:
+    """`on_shared` gets the class of a part that is shared because it cannot be copied."""
     values = (*args, *kwargs.values())
-    if all(type(value) in SCALARS for value in values):
+    if SCALARS.issuperset(map(type, values)):
         return args, kwargs
     if any(map(inspect.iscoroutine, values)):
         raise TypeError("a step's argument is a coroutine: the call that produced it is missing `await`")
-    one = _Copier(values).copy if rules else _copy_under_rules_0
-    return tuple(map(one, args)), {name: one(value) for name, value in kwargs.items()}
+    copier = _Copier(values) if rules else None
+    one = copier.copy if copier else _copy_under_rules_0
+    copies = tuple(map(one, args)), {name: one(value) for name, value in kwargs.items()}
+    if copier and copier.shared and on_shared:
+        on_shared(copier.shared)
+    return copies
 
 
 def checksum(args: tuple[Any, ...], kwargs: dict[str, Any]) -> int:
-    """Of the data among the arguments, or 0."""
+    """Of the data among the arguments, or 0. It ignores the order of sets and dicts, which processes do not share."""
     try:
-        return zlib.crc32(_DATA.encode((args, kwargs)))
+        try:
+            return zlib.crc32(_SORTED.encode((args, kwargs)))
+        except TypeError:  # keys or members that msgspec cannot sort
+            return zlib.crc32(fingerprint((args, kwargs)))
     except Exception:  # such as a cycle, or a number that is too large
+        return 0
+
+
+def checksum_of_0_5(args: tuple[Any, ...], kwargs: dict[str, Any]) -> int:
+    """As that release stored it."""
+    try:
+        return zlib.crc32(_UNSORTED.encode((args, kwargs)))
+    except Exception:
         return 0
 
 
@@ -91,12 +117,6 @@ def _is_resource(kind: type) -> bool:
     return any(package_of(one) in _RESOURCE_PACKAGES for one in kind.__mro__)
 
 
-@functools.lru_cache(1024)  # once
-def _warn_of_iterator(kind: str) -> None:
-    text = "a step's arguments hold a %s, which cannot be copied, so a retry or later step finds it spent: use a list"
-    logging.getLogger("kvstore.workflows").warning(text, kind)
-
-
 def _parts(value: Any) -> list[Any]:
     if issubclass(type(value), msgspec.Struct):  # it may be hidden from the garbage collector
         return [getattr(value, name, None) for name in value.__struct_fields__]
@@ -107,6 +127,7 @@ class _Copier:
     """`deepcopy`, with a memo in which each object that must be shared is its own copy."""
 
     def __init__(self, values: Iterable[Any]) -> None:
+        self.shared: type | None = None  # of the first part that is not copied, and is no constant
         self._memo: dict[int, Any] = {}
         self._found: dict[int, Any] = {}  # containers and declared data classes, each before its parts
         self._leaves: dict[int, Any] = {}  # the other objects to copy
@@ -146,8 +167,7 @@ class _Copier:
 
     def _share(self, value: Any) -> None:
         self._memo[id(value)] = value
-        if issubclass(kind := type(value), Iterator | AsyncIterator) and not hasattr(kind, "__enter__"):
-            _warn_of_iterator(kind.__name__)
+        self.shared = self.shared or type(value)
 
     def _try(self, value: Any) -> bool:
         size = len(self._memo)

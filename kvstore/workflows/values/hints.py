@@ -276,14 +276,6 @@ def is_plain(value: Any) -> bool:
     return all(map(is_plain, value)) if type(value) is list else type(value) in SCALARS
 
 
-def may_vary(value: Any) -> bool:
-    """Whether a module that makes this value may make another next time, or its code may change it."""
-    kind: Any = type(value)
-    if is_record(kind):
-        return is_active(kind) or kind.__hash__ is None
-    return kind in (list, dict, set, UUID, datetime, date)
-
-
 def is_named(value: Any, hint: Any) -> bool:
     """Whether all classes in the value are standard, or mentioned by the hint."""
     kind = type(value)

@@ -21,22 +21,22 @@ from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from functools import cached_property, lru_cache
 from types import SimpleNamespace
-from typing import Any, NamedTuple, NoReturn, Protocol
+from typing import Any, NamedTuple, NoReturn, Protocol, cast
 
 import msgspec
 
 from kvstore.runs import envelope
 from kvstore.runs.limits import PAYLOAD_BYTES_MAX
+from kvstore.runs.records import Entry, Run
 from kvstore.runs.views import value_of
-from kvstore.workflows.engine.scheduler import Scheduler
 from kvstore.workflows.errors import CodecError, PayloadError, PayloadTooLarge
-from kvstore.workflows.values import hints, pins, signal_classes
+from kvstore.workflows.values import differences, hints, pins, signal_classes
+from kvstore.workflows.values.checks import LENIENT, Breach, Checks, Sample, calling_run, notice, noticing
 from kvstore.workflows.values.class_changes import Renamed, check_layout
 from kvstore.workflows.values.copies import Arguments
 from kvstore.workflows.values.hints import Converter
 from kvstore.workflows.values.instances import plan_of
 from kvstore.workflows.values.reader import Noted, Reader, unwrap, with_digits, with_typed_keys
-from kvstore.workflows.values.unhinted import sampler_for
 from kvstore.workflows.values.writer import Writer
 
 _SUPPORTED = (
@@ -46,6 +46,7 @@ _SUPPORTED = (
 _ERRORS = (msgspec.MsgspecError, TypeError, ValueError, OverflowError, RecursionError, NameError)
 _TIMESTAMP = re.compile(rb"\xff(?:(?<=[\xd6\xd7]\xff)|(?<=\xc7\x0c\xff))")  # a false match only costs time
 _UNKNOWN: Any = object()  # the reader's hint, for the sender of a signal
+_RETYPE = "Make its type hint name the classes that it has, or add a converter"
 _NO_RESULT = (typing.NoReturn, typing.Never)
 
 
@@ -62,6 +63,12 @@ class Received(NamedTuple):
     validated: bytes = b""  # if validators made the value: a payload from which it is rebuilt without them
 
 
+class Written(NamedTuple):
+    data: bytes
+    breach: Breach | None = None  # if the value does not read back as it is
+    fingerprint: bytes = b""  # then: that of the value, if it tells the value from what was read
+
+
 @dataclasses.dataclass(frozen=True, slots=True)
 class Payloads:
     """The way in which one worker or client turns values into stored bytes, and back."""
@@ -73,15 +80,21 @@ class Payloads:
     # Releases before 0.5.0 store instances as bare maps, which must not be converted again. They also
     # round long numbers, so a run that one of them has handled goes on without the digits.
     noted: bool = False
+    checks: Checks = LENIENT
 
     @classmethod
-    def of(cls, converter: Converter | None, codec: Codec | None) -> Payloads:
+    def of(cls, converter: Converter | None, codec: Codec | None, checks: Checks = LENIENT) -> Payloads:
         for name, given, kind in (("converter", converter, Converter), ("codec", codec, Codec)):
             methods = [method for method in vars(kind) if not method.startswith("_")]
             complete = all(callable(getattr(given, method, None)) for method in methods)
             if given is not None and (isinstance(given, type) or not complete):
                 raise TypeError(f"the {name} must be an instance of a class with the methods {', '.join(methods)}")
-        return cls(converter, codec)
+        return cls(converter, codec, checks=checks)
+
+    def for_run(self, run: Run, entries: Mapping[str, Entry], kind: type[Checks] = Checks) -> Payloads:
+        """With checks of its own, which the run's workflow may make strict."""
+        checks = kind(self.checks.strict, self.checks.served, run, entries)
+        return Payloads(self.converter, self.codec, self.rules, self.noted, checks)
 
     def under(self, rules: int) -> Payloads:
         return self if rules else dataclasses.replace(self, rules=False)
@@ -99,24 +112,45 @@ class Payloads:
 
     def receive(self, data: bytes, hint: Any, what: str) -> Received:
         """As `decode`, for workflow code, which must see the same value on replay."""
-        return self.settle(
-            self.open(data),
-            lambda stored: self.read(stored, hint, what),
-            lambda value: self.write(value, what, PAYLOAD_BYTES_MAX, hint),
-            what,
-        )
+        if type(hint) is type and hint in hints.SCALARS:
+            try:
+                return Received(msgspec.msgpack.decode(data, type=hint))
+            except _ERRORS:  # it is sealed, has notes, or does not fit
+                pass
+        return self.settle(self.open(data), *self._by_hint(hint, what), what)
+
+    def _by_hint(self, hint: Any, what: str) -> tuple[Callable[[bytes], tuple[Any, bool]], Callable[[Any], bytes]]:
+        return lambda data: self.read(data, hint, what), lambda value: self.write(value, what, PAYLOAD_BYTES_MAX, hint)
 
     def receive_signal(self, data: bytes, hint: Any, rivals: Iterable[Any], what: str) -> Received:
         """As `receive`, for a signal that no wait has consumed yet. See `signal_classes.check`."""
-        received = self.receive(data, hint, what)
-        if hints.is_record(type(received.value)) and hints.shape(hint).records:
+        with noticing() as breaches:
+            received = self._settle(opened := self.open(data), *self._by_hint(hint, what), what)
+        if opened.startswith(envelope.NOTED) or hints.is_record(type(received.value)):
             sent = None
             with suppress(TypeError, msgspec.DecodeError):  # a dict with instances as keys needs its hint
-                sent = self.load(self.open(data)).value
-            signal_classes.check(sent, hint, rivals, what)
+                sent = self.load(opened).value
+            if hints.is_record(type(received.value)) and hints.shape(hint).records:
+                signal_classes.check(sent, hint, rivals, what)
+            breaches += self.changed(differences.from_notes(sent, received.value) if self.noted else None, what)
+        for breach in breaches:  # only now is it certain that the wait takes this signal
+            self.checks.report(breach)
         return received
 
+    def changed(self, difference: differences.Difference | None, what: str) -> list[Breach]:
+        return [Breach(what, difference.describe(keys=self.codec is None), _RETYPE)] if difference else []
+
     def settle(
+        self, data: bytes, read: Callable[[bytes], tuple[Any, bool]], write: Callable[[Any], bytes], what: str
+    ) -> Received:
+        """Invariant: a breach is reported before the outcome is stored, which would hide it from the next replay."""
+        with noticing() as breaches:
+            received = self._settle(data, read, write, what)
+        for breach in breaches:
+            self.checks.report(breach)
+        return received
+
+    def _settle(
         self, data: bytes, read: Callable[[bytes], tuple[Any, bool]], write: Callable[[Any], bytes], what: str
     ) -> Received:
         """Invariant: the first execution also gets the rebuilt value. For one that cannot be rebuilt, see pins."""
@@ -130,7 +164,9 @@ class Payloads:
             rebuilt, again = read(stored := write(value))
             if not again:
                 return Received(rebuilt, self.seal(stored))
-        stored = pins.pack(data, value, what)
+        if not (stored := pins.pack(data, value)):
+            problem = "is too large once validated, so each replay validates it again, and may get other defaults"
+            notice(Breach(what, problem, "Let its validators and defaults add less, or pass a key in its place"))
         return Received(value, stored and self.seal(stored))
 
     def show(self, data: bytes | None) -> Any:
@@ -228,8 +264,8 @@ class Payloads:
     def load(self, data: bytes) -> Node:
         body, notes = envelope.unpack(data)
         heeded = list(notes.values()) if self.rules else []
-        if any(note.offset is not None for note in heeded) and (run := _calling_run()) is not None:
-            run.require_rules("a datetime has kept its offset")
+        if any(note.offset is not None for note in heeded) and (run := calling_run()) is not None:
+            cast(Any, run).require_rules("a datetime has kept its offset")
         value = envelope.decode(body, notes, Noted, offsets=self.rules, zones=True)
         whole, clocks = any(note.whole for note in heeded), any(note.adjusts_text for note in heeded)
         return Node(value, whole, clocks, any(note.digits for note in heeded))
@@ -267,13 +303,8 @@ PLAIN = Payloads()
 encode, decode = PLAIN.encode, PLAIN.decode
 
 
-def _calling_run() -> Any:
-    loop = asyncio._get_running_loop()
-    return loop if isinstance(loop, Scheduler) else None
-
-
 def _codec_failed(problem: str) -> NoReturn:
-    if (run := _calling_run()) is not None:
+    if (run := calling_run()) is not None:
         run.refuse(f"{problem}, and then retry the run", CodecError)
     raise CodecError(problem)
 
@@ -352,7 +383,7 @@ def _reading(what: str, hint: Any) -> Iterator[None]:
     except Exception as error:  # from validators and the converter, too
         reason = error if isinstance(error, _ERRORS) else f"{type(error).__name__}: {error}"
         problem = f"{what} cannot be read as {inspect.formatannotation(hint)}: {reason}"
-        if isinstance(error, Renamed) and (run := _calling_run()) is not None:
+        if isinstance(error, Renamed) and (run := calling_run()) is not None:
             run.refuse(f"{problem}. Then retry the run")  # it must not fall back on the data that was sent
         raise PayloadError(problem) from None
 
@@ -365,13 +396,14 @@ def _refuse_problem(shape: hints.Shape, what: str) -> None:
 class Signature:
     """Converts the arguments and result of a function. Hints are resolved on first use."""
 
-    def __init__(self, function: Callable[..., Any], name: str) -> None:
+    def __init__(self, function: Callable[..., Any], name: str, *, strict: bool = False) -> None:
+        self._strict = strict  # for its callers
         self._function = inspect.unwrap(function)
         self._signature = hints.signature(function)
         self._name = name
         self._input = f"the input of {name}"
         self._output = f"the result of {name}"
-        self._inputs, self._outputs = sampler_for(self._input), sampler_for(self._output)
+        self._inputs, self._outputs = Sample(), Sample()
 
     def check_definition(self, *, parameters: bool) -> None:
         """Refuse the hints that neither a converter nor a later definition can make usable."""
@@ -407,12 +439,22 @@ class Signature:
         """Raises PayloadError unless the function can be called with the decoded arguments."""
         bound = self._bind(arguments, keywords or {})
         data = self._write_arguments(bound.args, bound.kwargs, payloads)
-        self._inputs.examine(tuple(map(bound.arguments.get, self._parameters)), self._all_parameters)
         converts = _converts(self._all_parameters)
         call, validated = self._read_arguments(data, payloads.reading(noted=converts))
+        scalars = not keywords and hints.SCALARS.issuperset(map(type, arguments))
+        if not scalars and (self._strict or self._inputs.takes(payloads.checks)):
+            self._check_arguments(bound, call, payloads)
         if converts and validated:  # see `_converted`
             data = self._write_arguments(*call, payloads)
         return _stored_input(data, payloads)
+
+    def _check_arguments(self, sent: inspect.BoundArguments, call: Arguments, payloads: Payloads) -> None:
+        read = self._bind(*call).arguments
+        for name, value in sent.arguments.items():
+            with suppress(RecursionError):
+                for breach in payloads.changed(differences.between(value, read[name]), self._argument(name)):
+                    self._inputs.breached = True
+                    payloads.checks.report(breach, strict=self._strict)
 
     def decode_arguments(self, data: bytes, payloads: Payloads = PLAIN) -> Arguments:
         return self._read_arguments(envelope.from_input(payloads.open(data)), payloads)[0]
@@ -420,24 +462,18 @@ class Signature:
     def receive_arguments(self, data: bytes, payloads: Payloads) -> Received:
         return payloads.settle(
             envelope.from_input(payloads.open(data)),
-            lambda stored: self._read_arguments(stored, payloads),
+            lambda stored: self._read_arguments(stored, payloads, by_notes=payloads.noted),
             lambda call: self._write_arguments(call[0], call[1], payloads),
             self._input,
         )
-
-    def unstable_defaults(self, arguments: Sequence[Any], keywords: Mapping[str, Any]) -> list[str]:
-        """The omitted parameters whose defaults may differ between processes, or change within one."""
-        if not self._unstable:
-            return []
-        given = self._bind(arguments, keywords).arguments
-        return [name for name in self._unstable if name not in given]
 
     def _write_arguments(self, arguments: Sequence[Any], keywords: Mapping[str, Any], payloads: Payloads) -> bytes:
         """For the `args` and `kwargs` of a bound call, in which every argument that can be is positional."""
         call = {"args": arguments, "kwargs": keywords} if keywords else arguments
         return payloads.write(call, self._input, PAYLOAD_BYTES_MAX, self._all_parameters)
 
-    def _read_arguments(self, data: bytes, payloads: Payloads) -> tuple[Arguments, bool]:
+    def _read_arguments(self, data: bytes, payloads: Payloads, *, by_notes: bool = False) -> tuple[Arguments, bool]:
+        """`by_notes` checks the values in place of a starter that did not know the hints."""
         if data.startswith(envelope.NOTED):
             with _reading(self._input, self._all_parameters):
                 data = _without_layouts(data, self._all_parameters)
@@ -447,6 +483,9 @@ class Signature:
             nonlocal validated
             value, now = payloads.read(raw, self._parameters[name], self._argument(name))
             validated |= now
+            if by_notes and isinstance(raw, Node):
+                for breach in payloads.changed(differences.from_notes(raw.value, value), self._argument(name)):
+                    notice(breach)
             return value
 
         for name, raw in bound.arguments.items():
@@ -470,14 +509,45 @@ class Signature:
         args, kwargs = (call, {}) if isinstance(call, list) else (call.args, call.kwargs)
         return list(map(bytes, args)), {key: bytes(one) for key, one in kwargs.items()}
 
-    def encode_result(self, value: object, payloads: Payloads = PLAIN) -> bytes:
+    def write_result(self, value: object, payloads: Payloads) -> Written:
+        """As `encode_result`, and finds out whether the value reads back as it is."""
+        kind, hint = type(value), self._written_result
+        if kind in hints.SCALARS and (hint is kind or hint is Any):
+            try:
+                if len(data := msgspec.msgpack.encode(value)) <= PAYLOAD_BYTES_MAX:
+                    return Written(payloads.seal(data))
+            except _ERRORS:  # `encode_result` explains it
+                pass
+        data = self.encode_result(value, payloads)
+        if self._outputs.takes(payloads.checks):
+            with suppress(*_ERRORS):  # a value that is nested too deeply to compare, or a hint that the reader refuses
+                return self._checked(data, value, hint, payloads)
+        return Written(data)
+
+    def _checked(self, data: bytes, value: object, hint: Any, payloads: Payloads) -> Written:
+        plain = hints.is_plain(value)
+        if plain and (hint is Any or hints.shape(hint).active):  # validators must see it only once
+            return Written(data)
         try:
-            hint = self._result
+            read = payloads.read(payloads.open(data), hint, self._output)[0]
         except PayloadError:
-            hint = Any
+            read, breaches = None, [Breach(self._output, "cannot be read back by its type hint", _RETYPE)]
+        else:
+            difference = None if plain and read == value else differences.between(value, read)
+            breaches = payloads.changed(difference, self._output)
+        if not breaches:
+            return Written(data)
+        self._outputs.breached = True
+        if payloads.checks.strict:  # with every class noted, so that any correct hint can restore it
+            with suppress(PayloadError):
+                data = payloads.encode(value, self._output)
+        ours, theirs = (differences.fingerprint(one, payloads.converter) for one in (value, read))
+        return Written(data, breaches[0], b"" if ours == theirs else ours)
+
+    def encode_result(self, value: object, payloads: Payloads = PLAIN) -> bytes:
+        hint = self._written_result
         try:
             data = payloads.write(value, self._output, PAYLOAD_BYTES_MAX, hint)
-            self._outputs.examine(value, hint)
             return payloads.seal(self._converted(data, hint, payloads) if _converts(hint) else data)
         except PayloadError as error:
             if payloads.codec is None and payloads.rules:  # the message is all that remains of the value
@@ -517,9 +587,13 @@ class Signature:
             found[name] = typing.Optional[hint] if parameter.default is None else hint  # noqa: UP045
         return found
 
-    @cached_property
-    def _unstable(self) -> list[str]:
-        return [name for name, one in self._signature.parameters.items() if hints.may_vary(one.default)]
+    @property
+    def _written_result(self) -> Any:
+        """A result is stored even if its hint cannot be resolved."""
+        try:
+            return self._result
+        except PayloadError:
+            return Any
 
     @cached_property
     def _all_parameters(self) -> Any:

@@ -6,8 +6,6 @@ Such data is validated at each replay. The stored values then replace the new on
 from __future__ import annotations
 
 import enum
-import functools
-import logging
 import operator
 from contextlib import suppress
 from datetime import datetime
@@ -23,15 +21,12 @@ from kvstore.workflows.values.instances import plan_of
 PINNED = b"\xc1p"  # begins a payload that has the data as it was sent, and the pins
 _SIMPLE = (hints.SCALARS | set(hints.STANDARD.values())) - {tuple, set, frozenset}
 
-log = logging.getLogger("kvstore.workflows")
 
-
-def pack(sent: bytes, value: Any, what: str) -> bytes:
+def pack(sent: bytes, value: Any) -> bytes:
     """Empty if even that is too large."""
     with suppress(RecursionError):
         if len(packed := PINNED + msgpack.encode([sent, _pins(value)])) <= PAYLOAD_BYTES_MAX:
             return packed
-    _warn(what)
     return b""
 
 
@@ -80,8 +75,3 @@ def restore(value: Any, pins: Any) -> Any:
 def _parts(record: Any) -> dict[str, Any]:
     plan = plan_of(type(record))
     return plan.fields_of(record) | plan.attributes_of(record)
-
-
-@functools.lru_cache(1024)  # once
-def _warn(what: str) -> None:
-    log.warning("%s is too large once validated, so each replay validates it again, and may get other defaults", what)

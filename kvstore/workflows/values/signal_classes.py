@@ -1,20 +1,16 @@
-"""Keeps a signal of one class from passing for another class that has the same fields.
+"""Keeps a wait from taking a signal that is meant for another, whose class has the same fields.
 
 Senders often use a class of their own for the same data, so another name alone is no reason to refuse a value.
 """
 
 from __future__ import annotations
 
-import functools
-import logging
 from collections.abc import Iterable
 from typing import Any
 
 from kvstore.workflows.errors import PayloadError
 from kvstore.workflows.values import hints, snapshots
 from kvstore.workflows.values.reader import TYPE_KEY, Noted
-
-log = logging.getLogger("kvstore.workflows")
 
 
 def check(value: Any, hint: Any, rivals: Iterable[Any], what: str) -> None:
@@ -31,8 +27,6 @@ def check(value: Any, hint: Any, rivals: Iterable[Any], what: str) -> None:
     wanted = shape.records[0].__name__
     if any(_mentions(one, names) for one in rivals) or (stated and _is_unrelated_class(stated, shape.records)):
         raise PayloadError(f"{what} was sent as {names[0]!r:.100}, and so cannot be read as {wanted}")
-    if not stated:
-        _warn(what, names[0], wanted)
 
 
 def _mentions(hint: Any, names: Iterable[str]) -> bool:
@@ -45,8 +39,3 @@ def _is_unrelated_class(name: str, records: tuple[type, ...]) -> bool:
     """Other languages' libraries write the same key, so a name that this process does not know means nothing."""
     loaded = [one for one in snapshots.subclasses(object) if one.__name__ == name and hints.is_record(one)]
     return bool(loaded) and not any(issubclass(one, records) for one in loaded)
-
-
-@functools.lru_cache(1024)  # once
-def _warn(what: str, sent: str, wanted: str) -> None:
-    log.warning("%s was sent as %r, and is read as %s. If they differ, wait for their union", what, sent, wanted)

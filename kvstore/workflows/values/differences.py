@@ -1,0 +1,168 @@
+"""Finds where a value that was read is not the one that was written.
+
+Values are taken apart only as containers and as instances with fields. Anything else is judged by its class and `==`.
+Classes are compared by name, since the writer and the reader may each have loaded their own.
+"""
+
+from __future__ import annotations
+
+import enum
+import hashlib
+from collections import deque
+from collections.abc import Iterable, Iterator
+from contextlib import suppress
+from typing import Any, NamedTuple
+
+from msgspec import msgpack
+
+from kvstore.workflows.values import hints
+from kvstore.workflows.values.instances import plan_of
+from kvstore.workflows.values.reader import Noted, unwrap
+
+KEY_CHARACTERS_MAX = 40
+_SEQUENCES = (list, tuple, deque)
+_SETS = (set, frozenset)
+_ABSENT: Any = object()
+
+
+class _Field(str):
+    """In a path: the name of a field, as opposed to a key or an index."""
+
+
+class Difference(NamedTuple):
+    problem: str
+    path: tuple[object, ...] = ()
+
+    def within(self, place: object) -> Difference:
+        return Difference(self.problem, (place, *self.path))
+
+    def describe(self, *, keys: bool) -> str:
+        """Without `keys`, those of dicts are left out: they may be secret."""
+        places = ""
+        for one in self.path:
+            if type(one) is _Field:
+                places += f".{one}"
+            elif keys and type(one) is str:
+                places += f"[{one[:KEY_CHARACTERS_MAX]!r}]"
+            else:
+                places += f"[{one}]" if keys and type(one) is int else "[...]"
+        return f"changes{places and ' at '}{places}: {self.problem}"
+
+
+def between(sent: Any, read: Any) -> Difference | None:
+    """The first difference. Plain data may become another class: that is its validation. Raises RecursionError."""
+    kind = type(sent)
+    if kind is not type(read) and _name(sent) != _name(read):
+        return None if hints.is_plain(sent) else _became(_name(sent), read)
+    if kind in hints.SCALARS:
+        return None if sent == read or sent != sent else Difference(f"the {kind.__name__} arrives with another value")
+    if (pairs := _pairs(sent, read)) is None:
+        return None if _equal(sent, read) else Difference(f"the {_name(sent)} arrives with another value")
+    for place, ours, theirs in pairs:
+        if ours is not theirs and (found := Difference("it is lost") if theirs is _ABSENT else between(ours, theirs)):
+            return found.within(place)
+    return None
+
+
+def from_notes(node: Any, read: Any) -> Difference | None:
+    """As `between`, for a reader that knows the value only from a payload in which its writer has noted each class."""
+    noted = isinstance(node, Noted) and not node.note.digits  # a long number of JSON is plain data
+    if noted and (name := node.note.classes[0].partition("[")[0]) != _name(read):
+        return _became(name, read)
+    sent = unwrap(node)
+    pairs: Iterable[tuple[object, Any, Any]] = ()
+    if isinstance(sent, dict) and isinstance(read, dict):
+        if len(sent) == len(read) and any(isinstance(key, Noted) for key in sent):
+            pairs = ((None, *pair) for pair in zip([*sent, *sent.values()], [*read, *read.values()], strict=True))
+        else:
+            pairs = ((key, one, read[key]) for key, one in sent.items() if key in read)
+    elif isinstance(sent, dict) and hints.is_record(type(read)):
+        keys = plan_of(type(read)).keys
+        fields = _fields(read).items()
+        pairs = ((_Field(name), sent[key], one) for name, one in fields if (key := keys.get(name, name)) in sent)
+    elif isinstance(sent, list | tuple) and isinstance(read, _SEQUENCES):
+        pairs = zip(range(len(sent)), sent, read, strict=False)
+    elif isinstance(sent, list | tuple) and isinstance(read, _SETS):
+        examples = {_name(one): one for one in read}  # the members have no order by which to pair them
+        names = (one.note.classes[0] for one in sent if isinstance(one, Noted) and not one.note.digits)
+        return next((_became(one, next(iter(read))) for one in names if one not in examples), None)
+    return next((found.within(place) for place, ours, theirs in pairs if (found := from_notes(ours, theirs))), None)
+
+
+def fingerprint(value: Any, converter: hints.Converter | None = None) -> bytes:
+    """Equal in every process for equal values of the same classes. Raises RecursionError."""
+
+    def canonical(one: Any) -> bytes:
+        kind, parts = type(one), list[Any]()
+        if kind in hints.SCALARS:
+            if kind is int or (kind is float and one.is_integer()):  # an int may stand for a float
+                return b"n%x" % int(one)
+            return b"t" + one.encode(errors="surrogatepass") if kind is str else b"o" + msgpack.encode(one)
+        if kind not in (list, dict) and hints.is_record(kind):
+            parts = sorted((field, canonical(part)) for field, part in _fields(one).items())
+        elif isinstance(one, dict):
+            parts = sorted(zip(map(canonical, one), map(canonical, one.values()), strict=True))
+        elif isinstance(one, _SETS):
+            parts = sorted(map(canonical, one))
+        elif isinstance(one, _SEQUENCES):
+            parts = list(map(canonical, one))
+        else:
+            with suppress(Exception):  # it cannot be stored by itself, so only its class counts
+                parts = [msgpack.encode(one, enc_hook=converter.encode if converter else None)]
+        return msgpack.encode((_name(one), parts))
+
+    return hashlib.blake2b(canonical(value), digest_size=16).digest()
+
+
+def _name(value: Any) -> str:
+    """That of a generic model includes its type arguments."""
+    return type(value).__name__.partition("[")[0]
+
+
+def _became(name: str, read: Any) -> Difference:
+    return Difference(f"{name} arrives as {_name(read)}")
+
+
+def _fields(record: Any) -> dict[str, Any]:
+    plan = plan_of(type(record))
+    fields = {name: one for name in plan.keys if (one := getattr(record, name, _ABSENT)) is not _ABSENT}
+    extras = record.__pydantic_extra__ if plan.allows_extras else None
+    return extras | fields if extras else fields
+
+
+def _pairs(sent: Any, read: Any) -> Iterator[tuple[object, Any, Any]] | None:
+    """Each part's place, the part, and what it has become. None for a value without parts."""
+    if type(sent) not in (list, dict) and hints.is_record(type(sent)) and hints.is_record(type(read)):
+        fields = _fields(read)
+        return ((_Field(name), one, fields.get(name, _ABSENT)) for name, one in _fields(sent).items())
+    if isinstance(sent, dict) and isinstance(read, dict):
+        return _items(sent, read)
+    if isinstance(sent, _SEQUENCES) and isinstance(read, _SEQUENCES) and len(sent) == len(read):
+        return zip(range(len(sent)), sent, read, strict=True)
+    if isinstance(sent, _SETS) and isinstance(read, _SETS) and len(sent) == len(read):
+        members = {one: one for one in read}
+        other = next(iter(read - sent), None)
+        return ((None, one, members.get(one, other)) for one in sent)
+    return None
+
+
+def _items(sent: dict[Any, Any], read: dict[Any, Any]) -> Iterator[tuple[object, Any, Any]]:
+    """A key that has changed its class is found by its position."""
+    keys = {key: key for key in read}
+    in_order = list(read) if len(sent) == len(read) else None
+    for index, (key, one) in enumerate(sent.items()):
+        own = keys.get(key, in_order[index] if in_order else _ABSENT)
+        if type(key) is not str and own is not _ABSENT:
+            yield None, key, own
+        yield key, one, read.get(own, _ABSENT)
+
+
+def _equal(sent: Any, read: Any) -> bool:
+    """A class that cannot tell, such as one without `__eq__`, is left to its converter."""
+    kind: Any = type(sent)
+    if kind.__eq__ is object.__eq__ and not isinstance(sent, enum.Enum):
+        return True
+    try:
+        return bool(sent == read or sent != sent)
+    except Exception:
+        return True
