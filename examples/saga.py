@@ -28,7 +28,7 @@ class Refused(Exception):
     """The order cannot proceed, and a retry would not help."""
 
 
-@workflow
+@workflow(strict=True)
 async def place_order(order: Order) -> str:
     await reserve(order)
     compensate(release, order)  # runs if the order fails or is cancelled from here on
