@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import enum
 import hashlib
+import itertools
 from collections import deque
 from collections.abc import Iterable, Iterator
 from contextlib import suppress
@@ -59,7 +60,9 @@ def between(sent: Any, read: Any) -> Difference | None:
     if (pairs := _pairs(sent, read)) is None:
         return None if _equal(sent, read) else Difference(f"the {_name(sent)} arrives with another value")
     for place, ours, theirs in pairs:
-        if ours is not theirs and (found := Difference("it is lost") if theirs is _ABSENT else between(ours, theirs)):
+        if type(ours) is type(theirs) in hints.SCALARS and ours == theirs:  # saves most calls
+            continue
+        if found := Difference("it is lost") if theirs is _ABSENT else between(ours, theirs):
             return found.within(place)
     return None
 
@@ -76,7 +79,7 @@ def from_notes(node: Any, read: Any) -> Difference | None:
             pairs = ((None, *pair) for pair in zip([*sent, *sent.values()], [*read, *read.values()], strict=True))
         else:
             pairs = ((key, one, read[key]) for key, one in sent.items() if key in read)
-    elif isinstance(sent, dict) and hints.is_record(type(read)):
+    elif isinstance(sent, dict) and hints.is_record_class(type(read)):
         keys = plan_of(type(read)).keys
         fields = _fields(read).items()
         pairs = ((_Field(name), sent[key], one) for name, one in fields if (key := keys.get(name, name)) in sent)
@@ -98,7 +101,7 @@ def fingerprint(value: Any, converter: hints.Converter | None = None) -> bytes:
             if kind is int or (kind is float and one.is_integer()):  # an int may stand for a float
                 return b"n%x" % int(one)
             return b"t" + one.encode(errors="surrogatepass") if kind is str else b"o" + msgpack.encode(one)
-        if kind not in (list, dict) and hints.is_record(kind):
+        if hints.is_record_class(kind):
             parts = sorted((field, canonical(part)) for field, part in _fields(one).items())
         elif isinstance(one, dict):
             parts = sorted(zip(map(canonical, one), map(canonical, one.values()), strict=True))
@@ -132,9 +135,9 @@ def _fields(record: Any) -> dict[str, Any]:
 
 def _pairs(sent: Any, read: Any) -> Iterator[tuple[object, Any, Any]] | None:
     """Each part's place, the part, and what it has become. None for a value without parts."""
-    if type(sent) not in (list, dict) and hints.is_record(type(sent)) and hints.is_record(type(read)):
-        fields = _fields(read)
-        return ((_Field(name), one, fields.get(name, _ABSENT)) for name, one in _fields(sent).items())
+    if hints.is_record_class(type(sent)) and hints.is_record_class(type(read)):
+        ours, theirs = _fields(sent), _fields(read)
+        return zip(map(_Field, ours), ours.values(), map(theirs.get, ours, itertools.repeat(_ABSENT)), strict=True)
     if isinstance(sent, dict) and isinstance(read, dict):
         return _items(sent, read)
     if isinstance(sent, _SEQUENCES) and isinstance(read, _SEQUENCES) and len(sent) == len(read):

@@ -85,6 +85,9 @@ def is_record(kind: Any) -> bool:
     )
 
 
+is_record_class: abc.Callable[[Any], bool] = functools.lru_cache(1024)(is_record)  # a hint may be unhashable
+
+
 def has_hooks(kind: Any) -> bool:
     """Whether creating an instance runs code that may change or refuse the fields."""
     checked = any(one.validator or one.converter for one in getattr(kind, "__attrs_attrs__", ()))

@@ -341,8 +341,8 @@ def _has_unusual_dict(value: Any) -> bool:
     elif isinstance(value, list | tuple):
         parts = value
     else:
-        parts = plan_of(type(value)).fields_of(value).values() if hints.is_record(type(value)) else ()
-    return any(map(_has_unusual_dict, parts))
+        parts = plan_of(type(value)).fields_of(value).values() if hints.is_record_class(type(value)) else ()
+    return not hints.SCALARS.issuperset(map(type, parts)) and any(map(_has_unusual_dict, parts))
 
 
 def _converts(hint: Any) -> bool:

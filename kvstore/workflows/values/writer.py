@@ -91,7 +91,7 @@ class Writer:
             self._notes[place] = value.note
             return value.value
         if self._classes and kind not in (list, dict):
-            if _is_record(kind):
+            if hints.is_record_class(kind):
                 return self._record(value, place)
             setting = value.maxlen if kind is deque else value.flags if kind is re.Pattern else None
             factory = _FACTORY_NAMES.get(id(value.default_factory), "") if kind is defaultdict else ""
@@ -212,9 +212,6 @@ class Writer:
             options = {"mode": "json", "by_alias": False, "round_trip": True, "include": None if root else {name}}
             data = model.__pydantic_serializer__.to_python(model, **options)
             return self._instead(data if root else data[name], place)
-
-
-_is_record = functools.lru_cache(1024)(hints.is_record)
 
 
 @functools.lru_cache(1024)
