@@ -155,6 +155,45 @@ async def test_no_fault_loses_the_pause_or_repeats_a_stored_step(driver, transac
         assert (set(seen), effects) == ({PRICE}, [])
 
 
+def pricing(hint, effects, *durations):
+    @step
+    async def price(index: int) -> hint:
+        effects.append(index)
+        if durations[index]:
+            await asyncio.sleep(durations[index])
+        return PRICE if index != 1 else None
+
+    @workflow(strict=True)
+    async def flow() -> list[str]:
+        return list(map(repr, await asyncio.gather(*map(price, range(len(durations))))))
+
+    return flow
+
+
+@pytest.mark.parametrize(
+    ("durations", "repeated"), [((0, 0, 0, 0), []), ((0, 3, 1, 2), []), ((2, 0, 2, 5), []), ((0, 1, 2, 45), [3])]
+)
+@driven
+async def test_parallel_steps_end_before_the_pause_and_are_not_repeated(driver, durations, repeated):
+    run_id = await driver.start(wrong := pricing(Any, effects := [], *durations))
+    for _ in range(2):
+        assert (await driver.execute(run_id, wrong)).status == "paused"
+        await driver.retry(run_id)
+    await driver.execute(run_id, pricing(Decimal | None, effects, *durations))
+    assert await driver.result(run_id) == list(map(repr, [PRICE, None, PRICE, PRICE]))
+    assert effects == [0, 1, 2, 3, *repeated]
+
+
+@driven
+async def test_parallel_results_are_restored_after_any_fault(driver):
+    for _ in driver.faults():
+        run_id = await driver.start(wrong := pricing(Any, [], 0, 2, 1))
+        assert (await driver.execute(run_id, wrong)).status == "paused"
+        await driver.retry(run_id)
+        await driver.execute(run_id, pricing(Decimal | None, [], 0, 2, 1))
+        assert await driver.result(run_id) == list(map(repr, [PRICE, None, PRICE]))
+
+
 @driven
 async def test_another_wrong_hint_does_not_mend_it_and_only_leaving_strict_accepts_it(driver):
     value, seen = defaultdict(int, a=1), []

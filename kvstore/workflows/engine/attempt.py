@@ -8,7 +8,7 @@ import functools
 import inspect
 import math
 from collections.abc import Awaitable, Callable, Coroutine
-from contextlib import AbstractAsyncContextManager, AbstractContextManager, nullcontext
+from contextlib import AbstractAsyncContextManager, AbstractContextManager, nullcontext, suppress
 from typing import Any, TypeVar
 
 from msgspec.structs import replace
@@ -39,6 +39,7 @@ BACKOFF_SECONDS_MAX = 3_600.0
 TRANSACTION_SECONDS = 30.0
 READ_SLACK_SECONDS = 1.0  # lets a blocked read report the outage before the function is interrupted
 HOOK_SECONDS = 60.0  # beyond the step's timeout, for a plain hook that has begun to commit
+PAUSE_DELAY_SECONDS = 30.0  # for the other steps of a run that is about to pause
 _NOTHING = nullcontext()
 
 
@@ -74,6 +75,7 @@ class Attempt:
             error=last.error if last else None,
             arguments=call.arguments,
         )
+        self._kept = last if last and last.status == "waiting" and last.value is not None else None  # see `_keep`
         run = journal.run
         key = digest(run, call.position, call.name)
         self._progress = AttemptProgress(journal, call.position, key, lambda: stopping() or call.future.done())
@@ -99,7 +101,35 @@ class Attempt:
 
     async def run(self) -> Entry | None:
         """None means that the attempt does not count."""
-        return await within(self._variables, self._traced(self._run()))
+        if self._kept is not None:
+            return replace(self._kept, status="completed", due_at=None)
+        if not self._journal.payloads.checks.strict:
+            return await within(self._variables, self._traced(self._run()))
+        awaited, attempts = self._awaited, self._journal.attempts
+        attempts.add(ended := asyncio.get_running_loop().create_future())
+        try:
+            entry = await within(self._variables, self._traced(self._run()))
+        finally:
+            attempts.remove(ended)
+            ended.set_result(None)
+        if entry is not None and entry.validated and awaited is not None and not awaited.done():
+            await self._keep(entry)
+        return entry
+
+    async def _keep(self, entry: Entry) -> None:
+        """A marked result pauses the run when it is delivered, which gives up the other steps. So let those end first.
+
+        Invariant: several may be marked, and only one is delivered. Each is therefore stored as a step whose retry is
+                   due, and the next attempt returns the stored value without calling the step.
+        """
+        journal = self._journal
+        journal.add(replace(entry, status="waiting", due_at=journal.now()))
+        journal.publications.wake()
+        await asyncio.sleep(0)  # steps that were started together with this one have yet to begin
+        with suppress(TimeoutError):
+            async with asyncio.timeout(PAUSE_DELAY_SECONDS):
+                while journal.attempts:
+                    await asyncio.wait(journal.attempts)
 
     async def commit(self) -> Entry | None:
         """Run a transactional step. A completed entry is already stored. None means that the attempt does not count."""

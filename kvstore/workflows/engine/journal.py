@@ -75,6 +75,7 @@ class Journal:
         self.children: dict[str, Message] = {}  # by position
         self.cancelled_children: dict[str, int] = {}  # when, by position
         self.heartbeats: dict[bytes, bytes] = {}  # by key
+        self.attempts: set[asyncio.Future[None]] = set()  # in a strict run: one for each attempt in progress
         self.cancel: Message | None = None
         self.publications = Publications(run, self.keys)
         self.wake = 0  # the version of the wake key that the messages cover
