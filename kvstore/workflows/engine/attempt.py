@@ -7,9 +7,8 @@ import concurrent.futures
 import functools
 import inspect
 import math
-import sys
 from collections.abc import Awaitable, Callable, Coroutine
-from contextlib import AbstractAsyncContextManager, AbstractContextManager, nullcontext
+from contextlib import AbstractAsyncContextManager, AbstractContextManager, nullcontext, suppress
 from typing import Any, TypeVar
 
 from msgspec.structs import replace
@@ -17,7 +16,7 @@ from msgspec.structs import replace
 from kvstore.client import Found, Get, Transaction, TransactionTooSlow, Unauthenticated
 from kvstore.recipes import no_room
 from kvstore.recipes.django_connections import RecycledConnections, refuse_quiet_rollback, repair_async_connections
-from kvstore.recipes.tasks import has_left_a_thread, is_closing, is_ctrl_c, spawn
+from kvstore.recipes.tasks import is_closing, is_ctrl_c, spawn
 from kvstore.runs.limits import TIME_MAX
 from kvstore.runs.records import Entry, Failure, decode, encode
 from kvstore.runs.transitions import Transition
@@ -32,7 +31,7 @@ from kvstore.workflows.engine.variables import within
 from kvstore.workflows.errors import CodecError, FailRun, PayloadError
 from kvstore.workflows.supervision.forks import Unforked
 from kvstore.workflows.supervision.supervisor import CLEANUP_SECONDS, Supervisor
-from kvstore.workflows.values import failures
+from kvstore.workflows.values import failures, marks
 
 E = TypeVar("E", Entry, Entry | None)
 
@@ -40,6 +39,7 @@ BACKOFF_SECONDS_MAX = 3_600.0
 TRANSACTION_SECONDS = 30.0
 READ_SLACK_SECONDS = 1.0  # lets a blocked read report the outage before the function is interrupted
 HOOK_SECONDS = 60.0  # beyond the step's timeout, for a plain hook that has begun to commit
+PAUSE_DELAY_SECONDS = 30.0  # for the other steps of a run that is about to pause
 _NOTHING = nullcontext()
 
 
@@ -75,6 +75,7 @@ class Attempt:
             error=last.error if last else None,
             arguments=call.arguments,
         )
+        self._kept = last if last and last.status == "waiting" and last.value is not None else None  # see `_keep`
         run = journal.run
         key = digest(run, call.position, call.name)
         self._progress = AttemptProgress(journal, call.position, key, lambda: stopping() or call.future.done())
@@ -100,7 +101,35 @@ class Attempt:
 
     async def run(self) -> Entry | None:
         """None means that the attempt does not count."""
-        return await within(self._variables, self._traced(self._run()))
+        if self._kept is not None:
+            return replace(self._kept, status="completed", due_at=None)
+        if not self._journal.payloads.checks.strict:
+            return await within(self._variables, self._traced(self._run()))
+        awaited, attempts = self._awaited, self._journal.attempts
+        attempts.add(ended := asyncio.get_running_loop().create_future())
+        try:
+            entry = await within(self._variables, self._traced(self._run()))
+        finally:
+            attempts.remove(ended)
+            ended.set_result(None)
+        if entry is not None and entry.validated and awaited is not None and not awaited.done():
+            await self._keep(entry)
+        return entry
+
+    async def _keep(self, entry: Entry) -> None:
+        """A marked result pauses the run when it is delivered, which gives up the other steps. So let those end first.
+
+        Invariant: several may be marked, and only one is delivered. Each is therefore stored as a step whose retry is
+                   due, and the next attempt returns the stored value without calling the step.
+        """
+        journal = self._journal
+        journal.add(replace(entry, status="waiting", due_at=journal.now()))
+        journal.publications.wake()
+        await asyncio.sleep(0)  # steps that were started together with this one have yet to begin
+        with suppress(TimeoutError):
+            async with asyncio.timeout(PAUSE_DELAY_SECONDS):
+                while journal.attempts:
+                    await asyncio.wait(journal.attempts)
 
     async def commit(self) -> Entry | None:
         """Run a transactional step. A completed entry is already stored. None means that the attempt does not count."""
@@ -251,8 +280,6 @@ class Attempt:
                         self._require_wanted(None if on_loop is _NOTHING else result)
                     finally:
                         self._leaving_hook = on_loop is not _NOTHING
-                        if has_left_a_thread(sys.exception()):
-                            logs.thread_left(self._journal.run, self._entry)
         except Exception as error:
             if timeout and timeout.expired() and (progress.saw_cancellation or isinstance(error, TimeoutError)):
                 raise self._timed_out(limit or 0) from error
@@ -273,9 +300,11 @@ class Attempt:
             progress.end()
             if CURRENT.get() is self._context:
                 CURRENT.set(previous)
-        if step.threaded and (unawaited := progress.unawaited_steps()):
-            logs.steps_unawaited(self._journal.run, self._entry, unawaited)
-        return replace(self._entry, value=step.signature.encode_result(result, self._journal.payloads))
+        # Invariant: a result that would change is stored all the same, so that the step is not repeated.
+        payloads = self._journal.payloads
+        written = step.signature.write_result(result, payloads)
+        mark = marks.make(written, payloads) if written.breach and self._entry.kind == "step" else b""
+        return replace(self._entry, value=written.data, validated=mark)
 
     def _on_thread(self, call: Callable[[], Any], hook: AbstractContextManager[object]) -> Any:
         if not self._thread.set_running_or_notify_cancel():
@@ -327,8 +356,6 @@ class Attempt:
         manager = around(self._context)
         if self._step.threaded and isinstance(manager, AbstractContextManager):
             return _NOTHING, hooks.Entered(manager)
-        if self._step.threaded:
-            hooks.warn_of_thread()
         return hooks.Entered(manager), _NOTHING
 
     def _timed_out(self, limit: float) -> TimeoutError:

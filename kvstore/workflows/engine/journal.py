@@ -61,7 +61,6 @@ def is_outage(error: BaseException | None) -> bool:
 
 class Journal:
     def __init__(self, kv: Client, run: Run, lost: Callable[[], bool], payloads: Payloads = PLAIN) -> None:
-        self.payloads = payloads
         self._lost = lost
         self.kv = kv
         self.run = run
@@ -70,11 +69,13 @@ class Journal:
         self.input = b""
         self.rules = run.rules  # final after `load`
         self.entries: dict[str, Entry] = {}
+        self.payloads = payloads.for_run(run, self.entries)
         self.unwritten: deque[Transition] = deque()
         self.signals: dict[str, list[Message]] = {}  # unread, by name and in order of arrival
         self.children: dict[str, Message] = {}  # by position
         self.cancelled_children: dict[str, int] = {}  # when, by position
         self.heartbeats: dict[bytes, bytes] = {}  # by key
+        self.attempts: set[asyncio.Future[None]] = set()  # in a strict run: one for each attempt in progress
         self.cancel: Message | None = None
         self.publications = Publications(run, self.keys)
         self.wake = 0  # the version of the wake key that the messages cover

@@ -85,6 +85,9 @@ def is_record(kind: Any) -> bool:
     )
 
 
+is_record_class: abc.Callable[[Any], bool] = functools.lru_cache(1024)(is_record)  # a hint may be unhashable
+
+
 def has_hooks(kind: Any) -> bool:
     """Whether creating an instance runs code that may change or refuse the fields."""
     checked = any(one.validator or one.converter for one in getattr(kind, "__attrs_attrs__", ()))
@@ -274,14 +277,6 @@ def is_plain(value: Any) -> bool:
     if type(value) is dict:
         return all(map(is_plain, value)) and all(map(is_plain, value.values()))
     return all(map(is_plain, value)) if type(value) is list else type(value) in SCALARS
-
-
-def may_vary(value: Any) -> bool:
-    """Whether a module that makes this value may make another next time, or its code may change it."""
-    kind: Any = type(value)
-    if is_record(kind):
-        return is_active(kind) or kind.__hash__ is None
-    return kind in (list, dict, set, UUID, datetime, date)
 
 
 def is_named(value: Any, hint: Any) -> bool:
