@@ -43,7 +43,7 @@ DEFAULT_ENDPOINTS = "127.0.0.1:7001,127.0.0.1:7002,127.0.0.1:7003"
 _READ_ONLY_COMMANDS = frozenset(
     ("get", "scan", "export", "take", "verify", "survey", "plan", "top", "doctor", "explain", "status", "members",
      "keyspaces", "shards", "routes", "operators", "settings", "list", "whoami", "count", "watch", "history",
-     "show", "ls", "stats", "dead", "report", "time", "can-stop", "check")
+     "show", "ls", "stats", "dead", "report", "time", "can-stop", "check", "schedules")
 )  # fmt: skip
 _CREDENTIAL_FILES = {
     "token_file": "File that holds the access token. [default: the token in KVCTL_TOKEN]",

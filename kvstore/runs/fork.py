@@ -147,7 +147,8 @@ def _new_run(source: Run, contents: Contents, fork: Fork, nonce: str, now: int) 
     run = new_run(fork.id, source.name, nonce=nonce, now=now, version=version, rules=rules_of(source, contents.journal))
     # As in a retry, the code's clock goes on from the same beginning, and the timeout starts again.
     began = max(source.continued_at or source.created_at, source.timeout_from or 0)
-    inherited = {"tags": source.tags, "priority": source.priority, "origin": source.origin, "noted": source.noted}
+    inherited = {"tags": source.tags, "priority": source.priority, "noted": source.noted}
+    run = replace(run, origin=source.origin, module=source.module)
     return replace(run, forked_from=source.id, continued_at=began, retried_at=now, **inherited)
 
 

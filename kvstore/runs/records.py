@@ -105,6 +105,7 @@ class Run(Record, frozen=True):
     ticket: Ticket | None = None  # while an unfinished run is subject to a limit
     result_notes: bytes = b""  # see envelope.py
     origin: tuple[str, ...] = ()  # if it was started through a method that has no `name=`: the class, and its bases
+    module: str = ""  # that defines the function or method through which it was started, if that has no `name=`
     sequence: int = 0  # among the children, or the starts in transactions, that one starter made in this millisecond
     code: int = 0  # `Workflow.code` of the first claim after the last clean one or retry, which may have begun a step
     exclusive: bool = False  # an ancestor must keep its runs apart, so none of this run's work may outlast it
@@ -122,7 +123,7 @@ class Entry(Record, frozen=True):
     """One durable operation in a run's journal."""
 
     position: str  # identifies the operation across replays
-    kind: str  # step, compensation, sleep, signal, child, now, patch, cancel, timeout or unwind
+    kind: str  # step, compensation, sleep, signal, child, now, patch, cancel, timeout, unwind or abandon
     name: str
     status: Literal["waiting", "completed", "failed", "cancelled"]
     started_at: Time

@@ -22,7 +22,7 @@ from kvstore.runs.transitions import Stored, Transition, move, with_status
 
 DEPTH_MAX = 100
 BATCH_OPERATIONS = 500
-_INTERRUPTIONS = ("cancel", "timeout", "unwind")
+_INTERRUPTIONS = ("cancel", "timeout", "unwind", "abandon")
 
 
 class Branches:

@@ -45,7 +45,7 @@ class Definition(Record, frozen=True):
     overlap: Overlap = "allow"
     priority: int = 0
     tags: dict[str, str] = field(default_factory=dict)
-    origin: tuple[str, ...] = ()  # this and the next: see Run
+    origin: tuple[str, ...] = ()  # see kvstore.workflows.origins
     noted: bool = False
 
     def ticks(self) -> Schedule:

@@ -8,13 +8,12 @@ Invariant: a journalled step never runs again. An interrupted one may, with the 
 Invariant: time and randomness come from the client or the loop, so that workers can be simulated.
 """
 
-from kvstore.runs.views import RunDetail, RunInfo, RunPage
+from kvstore.runs.views import RunDetail, RunInfo, RunPage, ScheduleDetail, ScheduleInfo, SchedulePage
 from kvstore.workflows.check import CheckReport, RunProblem
 from kvstore.workflows.client import Workflows
 from kvstore.workflows.client_types import RunId
 from kvstore.workflows.context import RunContext, current
 from kvstore.workflows.definitions import Step, Workflow, step, workflow
-from kvstore.workflows.engine.replay import shield
 from kvstore.workflows.errors import (
     CodecError,
     FailRun,
@@ -28,6 +27,7 @@ from kvstore.workflows.errors import (
     RunFailed,
     RunNotFound,
     RunPaused,
+    ScheduleNotFound,
     UnreadableRecord,
     WorkflowError,
 )
@@ -38,6 +38,8 @@ from kvstore.workflows.primitives import (
     now,
     patched,
     publish,
+    scheduled_time,
+    shield,
     sleep,
     wait_signal,
 )
@@ -69,6 +71,10 @@ __all__ = [
     "RunPage",
     "RunPaused",
     "RunProblem",
+    "ScheduleDetail",
+    "ScheduleInfo",
+    "ScheduleNotFound",
+    "SchedulePage",
     "Step",
     "UnreadableRecord",
     "Worker",
@@ -81,6 +87,7 @@ __all__ = [
     "now",
     "patched",
     "publish",
+    "scheduled_time",
     "shield",
     "sleep",
     "step",

@@ -22,7 +22,7 @@ from kvstore.runs.views import RunInfo
 from kvstore.workflows.definitions import Catalog, Workflow, served
 from kvstore.workflows.dispatching.membership import Settings
 from kvstore.workflows.engine.journal import Journal
-from kvstore.workflows.engine.replay import Replay
+from kvstore.workflows.engine.replay import ABANDON, Replay
 from kvstore.workflows.errors import PayloadError, UnreadableRecord, WorkflowError
 from kvstore.workflows.metrics import WorkerMetrics
 from kvstore.workflows.supervision.supervisor import Supervisor
@@ -33,7 +33,7 @@ PROBLEMS_MAX = 10_000
 REASON_CHARACTERS_MAX = 1_000
 READS_MAX = 3
 STUCK_MAX = 3  # runs of one version, each of which takes seconds
-_ENDINGS = ("compensation", "unwind", "cancel", "timeout")  # entries that show that the run was already ending
+_ENDINGS = ("compensation", "unwind", "cancel", "timeout", ABANDON)  # entries of a run that was already ending
 
 Kind = Literal["pause", "fail", "missing", "reject", "swap", "breach"]
 Finding = tuple[Kind, str]

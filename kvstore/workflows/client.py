@@ -20,7 +20,7 @@ from kvstore.runs.records import Run, Status
 from kvstore.runs.schedules import Definition, Overlap, ScheduleKeys
 from kvstore.runs.transitions import create, new_run
 from kvstore.runs.views import RunDetail, RunInfo, RunPage, ScheduleDetail, ScheduleInfo, SchedulePage
-from kvstore.workflows import tracing
+from kvstore.workflows import origins, tracing
 from kvstore.workflows.client_types import typed_result, typed_schedule, typed_start, typed_start_in
 from kvstore.workflows.definitions import Duration, Workflow
 from kvstore.workflows.errors import RunCancelled, RunFailed, RunPaused
@@ -290,7 +290,7 @@ class Workflows(Recipe[C]):
         """
         key = ScheduleKeys(name).record
         run, arguments = self._prepare(workflow, args, None, StartOptions(priority, None, tags))
-        definition = Definition(run.name, cron, timezone, overlap, run.priority, run.tags, run.origin, run.noted)
+        definition = Definition(run.name, cron, timezone, overlap, run.priority, run.tags, origins.of(run), run.noted)
         now = await _time(kv, key)
         return (await schedule_control.put(kv, name, definition, arguments, seed=run.nonce, now=now))[0]
 
@@ -365,7 +365,7 @@ class Workflows(Recipe[C]):
             raise TypeError(f"expected a @workflow function or its name, not {workflow!r}")
         nonce = self._random_id()
         run = new_run(nonce if run_id is None else run_id, name, nonce=nonce, now=self._now(), version=version)
-        run = replace(run, noted=True) if isinstance(workflow, str) else replace(run, origin=workflow.origin)
+        run = replace(run, noted=True) if isinstance(workflow, str) else origins.noted_in(run, workflow.origin)
         return options.apply(run), arguments
 
     def _now(self) -> int:

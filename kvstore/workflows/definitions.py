@@ -33,9 +33,9 @@ from kvstore.client import Transaction
 from kvstore.runs.keys import escape_name
 from kvstore.runs.limits import STEP_CONCURRENCY_MAX, TIME_MAX
 from kvstore.runs.records import Entry, Run
+from kvstore.runs.ticks import Schedule
 from kvstore.workflows import methods, origins, testing
 from kvstore.workflows.context import CURRENT
-from kvstore.workflows.cron_schedule import Schedule
 from kvstore.workflows.engine.replay import Replay, running
 from kvstore.workflows.errors import PayloadError, RunCancelled, RunFailed
 from kvstore.workflows.flow import Flow, LimitKey, RateLimit, digest, limit_of
@@ -250,8 +250,8 @@ class Workflow(_Definition, Generic[P, R]):
         replay = running(self._label)
         checks = replay.payloads.checks
         if checks.run is not None:  # runs of release 0.3.0 keep its rules
-            checks.strict = (checks.strict or self.strict) and replay.payloads.rules
-        if clash := origins.clash(self.name, self.version, self.origin, replay.run.origin):
+            checks.strict = (checks.strict or self.strict) and replay.payloads.rules and not checks.cancelled
+        if clash := origins.clash(self.name, self.version, self.origin, origins.of(replay.run)):
             if clash.certain:
                 replay.refuse(f"the run was started for another workflow. {clash.breach}. {_RETRY}")
             if not replay.run.generation:  # a later one may have moved to a version in another module

@@ -119,9 +119,5 @@ def steps_not_repeated(run: Run, names: set[str]) -> None:
     log.warning(text, run.id, sorted(names)[:10], extra=fields(run.id, run.name))
 
 
-def calls_swapped(run: Run, problem: str) -> None:
-    log.warning("run %r does not replay as it ran: %s", run.id, problem, extra=fields(run.id, run.name))
-
-
 def _quoted(failure: Failure) -> str:
     return f"{repr(failure.type)[1:-1]}({failure.message!r})"

@@ -6,7 +6,7 @@ that states its `name=` has none, and neither has a run that is started by name:
 Another module alone proves nothing, since the workflow may have moved, or the starter may declare a stub. It is
 another workflow for certain only if this process has loaded both.
 
-Invariant: the classes come first. Release 0.5.0 stores only those, and compares the first name of each origin.
+Invariant: records keep the classes apart from the module. Release 0.5.0 takes any name in `origin` for a class.
 """
 
 from __future__ import annotations
@@ -17,6 +17,9 @@ import sys
 from pathlib import Path
 from typing import Any, NamedTuple
 
+from msgspec.structs import replace
+
+from kvstore.runs.records import Run
 from kvstore.workflows.values.checks import Breach
 
 Origin = tuple[str, ...]
@@ -52,6 +55,19 @@ def bound(origin: Origin, receiver: object) -> Origin:
     return (*(base.__name__ for base in kind.__mro__[:-1][:CLASSES_MAX]), origin[-1])
 
 
+def classes(origin: Origin) -> Origin:
+    return _split(origin)[0]
+
+
+def noted_in(run: Run, origin: Origin) -> Run:
+    classes, module = _split(origin)
+    return replace(run, origin=classes, module=module)
+
+
+def of(run: Run) -> Origin:
+    return (*run.origin, _MODULE + run.module) if run.module else run.origin
+
+
 def clash(name: str, version: int, ours: Origin, theirs: Origin) -> Clash | None:
     """Whether a call through `theirs` must not, or perhaps should not, execute the definition `ours`."""
     if ours == theirs or not ours or not theirs:
@@ -71,7 +87,7 @@ def clash(name: str, version: int, ours: Origin, theirs: Origin) -> Clash | None
 
 def unrelated_classes(name: str, ours: Origin, theirs: Origin) -> Breach | None:
     """A subclass stands for its base."""
-    ours, theirs = _split(ours)[0], _split(theirs)[0]
+    ours, theirs = classes(ours), classes(theirs)
     if not ours or not theirs or ours[0] in theirs or theirs[0] in ours:
         return None
     return _breach(name, ours[0], theirs[0])

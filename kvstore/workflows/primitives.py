@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import inspect
 from collections.abc import Awaitable, Coroutine, Generator
+from contextlib import AbstractContextManager, nullcontext
 from contextvars import copy_context
 from datetime import UTC, datetime
 from typing import Any, NoReturn, ParamSpec, TypeVar, cast, overload
@@ -14,6 +15,7 @@ from kvstore.runs.limits import PUBLISHED_BYTES_MAX
 from kvstore.runs.ticks import tick_of
 from kvstore.workflows.context import CURRENT, current
 from kvstore.workflows.definitions import Duration, Invocation, Step, seconds
+from kvstore.workflows.engine import cancellation
 from kvstore.workflows.engine.replay import ContinueAsNew, running
 from kvstore.workflows.engine.scheduler import SignalTask
 from kvstore.workflows.engine.variables import within
@@ -132,6 +134,16 @@ async def patched(name: str) -> bool:
     """False in a run that passed this point before the call was added, and otherwise True. Fixed per run and name."""
     escape_name(name, "patch name")
     return running("patched()").patched(name)
+
+
+def shield() -> AbstractContextManager[None]:
+    """A block that a cancellation does not interrupt: `Cancelled` is raised at its end instead.
+
+    Timeouts and task groups inside the block still work. Only a second cancellation of the run gives it up.
+    """
+    running("shield()")
+    task = cancellation.current()
+    return nullcontext() if task is None else task.shielded()
 
 
 def compensate(undo: Step[P, Any], /, *args: P.args, **kwargs: P.kwargs) -> None:

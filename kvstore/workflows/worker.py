@@ -158,7 +158,7 @@ class Worker(Resource[C]):
 
     async def _refuse_namesakes(self, kv: Client) -> None:
         """Workers of both classes would claim the runs of each, and pause half of them."""
-        ours = {name: origin for name, origin in self._settings.origins.items() if len(origin) > 1}  # of methods
+        ours = self._settings.origins
         for peer in (await queries.workers(kv)).values() if ours else ():
             for name, theirs in peer.origins.items():
                 if breach := origins.unrelated_classes(name, ours.get(name, ()), theirs):

@@ -15,8 +15,8 @@ from kvstore.testing import LocalCluster
 from kvstore.workflows import Workflows
 from kvstore.workflows.engine.stops import CLOCK_ERROR_MS
 from tests.upgrade import cancellation_program, workflow_program
+from tests.upgrade.libraries import released_library
 from tests.upgrade.programs import RELEASE_0_3, RELEASE_0_4, RELEASE_0_5, ROOT, VERSIONS, program_of
-from tests.upgrade.test_workflows import released_library
 from tests.workflows import random_programs as programs
 
 pytestmark = pytest.mark.slow

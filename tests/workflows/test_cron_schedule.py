@@ -6,7 +6,7 @@ from zoneinfo import ZoneInfo
 
 import pytest
 
-from kvstore.workflows.cron_schedule import Schedule
+from kvstore.runs.ticks import Schedule
 
 
 @pytest.mark.parametrize(

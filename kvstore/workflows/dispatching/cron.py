@@ -23,6 +23,7 @@ from kvstore.runs.records import FINISHED, Record, Run, Time, encode, try_decode
 from kvstore.runs.store import find_readable
 from kvstore.runs.ticks import Schedule, tick_id, tick_run
 from kvstore.runs.transitions import Transition, create, unchanged
+from kvstore.workflows import origins
 from kvstore.workflows.definitions import Workflow
 from kvstore.workflows.metrics import WorkerMetrics
 from kvstore.workflows.worker_tasks import log, now_ms, timer_seconds
@@ -101,7 +102,7 @@ class Cron:
     def _start(self, kv: Client, tick: int, seed: str) -> Transition:
         workflow = self._workflow
         run = tick_run(self._id(tick), workflow.name, workflow.version, seed, tick, now=now_ms(kv))
-        return create(replace(run, origin=workflow.origin), self._arguments)
+        return create(origins.noted_in(run, workflow.origin), self._arguments)
 
 
 async def commit_tick(kv: Client, metrics: WorkerMetrics, advance: Transition, start: Transition, tick: int) -> bool:

@@ -20,6 +20,7 @@ from kvstore.recipes.retrier import Retrier
 from kvstore.recipes.tasks import first, spawn
 from kvstore.runs import control, keys, transitions
 from kvstore.runs.records import Limit, Run, WorkerInfo, encode, try_decode
+from kvstore.workflows import origins
 from kvstore.workflows.definitions import Catalog, served
 from kvstore.workflows.dispatching.counts import Counts
 from kvstore.workflows.dispatching.cron import Cron
@@ -56,7 +57,7 @@ class Settings:
     @property
     def origins(self) -> dict[str, tuple[str, ...]]:
         newest = (versions[max(versions)] for versions in self.catalog.values())
-        return {workflow.name: workflow.origin for workflow in newest if workflow.origin}
+        return {one.name: classes for one in newest if (classes := origins.classes(one.origin))}
 
 
 class Membership:

@@ -23,6 +23,7 @@ from kvstore.runs.schedules import CORRECTION_APPLIED, RECORDS, ScheduleKeys, St
 from kvstore.runs.store import scan
 from kvstore.runs.ticks import tick_run
 from kvstore.runs.transitions import Transition, create
+from kvstore.workflows import origins
 from kvstore.workflows.definitions import Catalog
 from kvstore.workflows.dispatching.cron import commit_tick, note_skipped, unfinished
 from kvstore.workflows.dispatching.head import Due
@@ -78,7 +79,7 @@ class Schedules:
                 accepting = next_version(versions, -1, arguments, self._payloads.reading(noted=definition.noted))
                 version = accepting if accepting in versions else version
         run = tick_run(schedule.run_id(tick), definition.workflow, version, schedule.seed, tick, now=now_ms(self._kv))
-        run = replace(run, origin=definition.origin, noted=definition.noted)
+        run = origins.noted_in(replace(run, noted=definition.noted), definition.origin)
         return StartOptions(definition.priority, None, definition.tags).apply(run)
 
     async def follow_corrections(self) -> None:

@@ -20,11 +20,11 @@ from typing import Any, NamedTuple
 
 from msgspec.structs import replace
 
-from kvstore.client import Client, Item, Put, TooLarge
+from kvstore.client import Client, Item, TooLarge
 from kvstore.runs import control, store, transitions
-from kvstore.runs.records import Entry, Failure, Parent, Run, encode
+from kvstore.runs.records import Entry, Failure, Parent, Run
 from kvstore.runs.rules import GUARD, cancellation_guard, guard, has_cancellation_rules
-from kvstore.workflows import logs, tracing
+from kvstore.workflows import logs, origins, tracing
 from kvstore.workflows.context import digest
 from kvstore.workflows.definitions import Workflow
 from kvstore.workflows.engine import continuation
@@ -182,10 +182,9 @@ class Execution:
 
     # -- workflow code: no I/O
     def _recover(self) -> None:
+        self._journal.payloads.checks.cancelled = self._journal.cancel is not None
         self._replay.pauses_on_error = self._workflow.on_error == "pause"
         self._replay.start(functools.partial(self._workflow.execute, self._journal.input), self._workflow.code)
-        if self._replay.swap:
-            logs.calls_swapped(self._run, self._replay.swap)
         self._collect(replayed=True)
         if self._run.after_interruption:
             now = self._journal.now()
@@ -258,8 +257,7 @@ class Execution:
         """Journal what a replay must decide in the same way, before any entry that depends on it."""
         replay, journal = self._replay, self._journal
         if replay.has_cancellation_rules and not has_cancellation_rules(journal.entries):
-            journal.remember(entry := cancellation_guard())
-            journal.unwritten.append(transitions.Transition([], [Put(0, journal.keys.entry(GUARD), encode(entry))]))
+            journal.add(cancellation_guard())
         if replay.required and GUARD not in journal.entries:
             journal.add(guard(replay.required))
         while replay.validated:
@@ -310,7 +308,7 @@ class Execution:
                     child_id, call.name, nonce=nonce, now=now, version=version, parent=parent, rules=journal.rules
                 )
                 inherited = {"priority": run.priority, "exclusive": self._stops.exclusive}
-                child = replace(child, origin=origin, sequence=sequence, **inherited)
+                child = origins.noted_in(replace(child, sequence=sequence, **inherited), origin)
                 child = call.variables.run(tracing.child_of, run, child)
                 journal.add(
                     replace(entry, ref=child_id, arguments=call.arguments), transitions.create(child, arguments)

@@ -7,9 +7,8 @@ Invariant: only the run's owner can write details. A background write also requi
 from __future__ import annotations
 
 import asyncio
-import inspect
 import os
-from collections.abc import Callable, Coroutine
+from collections.abc import Callable
 from contextlib import suppress
 from typing import Any
 
@@ -22,7 +21,6 @@ from kvstore.workflows.engine.journal import Journal, Lost, is_outage, log
 DETAILS_BYTES_MAX = 16 * 1024
 WRITE_SECONDS = 1.0  # between two writes of one attempt
 CHECKS_PER_TIMEOUT = 8
-CALLS_MAX = 16
 
 
 class AttemptProgress(AttemptState):
@@ -38,7 +36,6 @@ class AttemptProgress(AttemptState):
         self._loop = asyncio.get_running_loop()
         self._process = os.getpid()
         self._earlier = journal.heartbeats.get(journal.keys.heartbeat(position)) if journal.heartbeats else None
-        self._calls: list[tuple[str, Coroutine[Any, Any, Any]]] = []  # of other steps
         self._latest: bytes | None = None
         self._stored: bytes | None = None
         self._beaten = self._writing = self._ended = False
@@ -55,15 +52,6 @@ class AttemptProgress(AttemptState):
             self._writing = True
             with suppress(RuntimeError):  # the loop is closed
                 self._loop.call_soon_threadsafe(self._start_writer)
-
-    def expect_await(self, step: str, call: Coroutine[Any, Any, Any]) -> None:
-        self._calls = [*self._unstarted()[:CALLS_MAX], (step, call)]
-
-    def unawaited_steps(self) -> list[str]:
-        return sorted({step for step, _ in self._unstarted()})
-
-    def _unstarted(self) -> list[tuple[str, Coroutine[Any, Any, Any]]]:
-        return [one for one in self._calls if inspect.getcoroutinestate(one[1]) == inspect.CORO_CREATED]
 
     def earlier_details(self) -> Any:
         stored = try_decode(Heartbeat, self._earlier or b"")

@@ -35,7 +35,7 @@ from kvstore.client import (
 from kvstore.runs import store, transitions
 from kvstore.runs.keys import RunKeys
 from kvstore.runs.records import Entry, Failure, Message, Run, encode
-from kvstore.runs.rules import GUARD, RULES, guard, rules_of
+from kvstore.runs.rules import CANCELLATION_RULES, GUARD, RULES, guard, rules_of
 from kvstore.runs.transitions import Transition
 from kvstore.workflows.engine.publications import Publications
 from kvstore.workflows.engine.scheduler import CannotContinue
@@ -199,7 +199,7 @@ class Journal:
         self._bytes += len(entry.value or b"") + len(entry.validated)
 
     def add(self, entry: Entry, together: Transition | None = None) -> None:
-        if entry.rules != self.rules:
+        if entry.rules != self.rules and entry.rules != CANCELLATION_RULES:
             entry = replace(entry, rules=self.rules)
         self.remember(entry)
         plan = Transition([], [Put(0, self.keys.entry(entry.position), encode(entry))])

@@ -12,7 +12,7 @@ from __future__ import annotations
 import asyncio
 from collections import deque
 from collections.abc import Awaitable, Callable
-from contextlib import AbstractContextManager, nullcontext, suppress
+from contextlib import suppress
 from contextvars import Context, copy_context
 from dataclasses import dataclass, field
 from typing import Any, NamedTuple
@@ -124,8 +124,6 @@ class Replay(Scheduler):
         self.held: Failure | None = None  # the function has raised, and the run must pause instead of failing
         self.error: BaseException | None = None  # behind the outcome, for the log
         self._repeating = bool(entries or run.crashes)  # an earlier execution ran the code up to the journal's end
-        self.swap = ""  # describes the first call that has taken the place of another
-        self._by_arguments: dict[tuple[str, int], Entry] = {}
         self.required = ""  # why a 0.3.0 worker must not continue the run
         self.has_cancellation_rules = has_cancellation_rules(entries)  # if so, the journal needs their guard
         self._unreached = {e.position: e for e in entries.values() if e.kind not in ("patch", "compensation", GUARD)}
@@ -244,8 +242,6 @@ class Replay(Scheduler):
             if (entry.kind, entry.name) != (kind, name):
                 found = f"the journal has {label(entry.kind, entry.name)} at position {position}"
                 self.refuse(f"{found}, but the code calls {label(kind, name)}. {ADVICE}", NonDeterminism)
-            if entry.arguments not in (0, arguments):
-                self._note_swap(entry, arguments)
             if not entry.order:
                 self._unreached.pop(position, None)
             if kind == "compensation" and entry.status != "waiting":
@@ -383,20 +379,6 @@ class Replay(Scheduler):
             self._branches[asyncio.current_task(self)] = branch
             self._created += 1
 
-    def _note_swap(self, entry: Entry, arguments: int) -> None:
-        """Arguments may differ harmlessly, as a timestamp does. Those of another call show a changed order."""
-        if not self._by_arguments:
-            self._by_arguments = {(one.name, one.arguments): one for one in self._entries.values() if one.arguments}
-        other = self._by_arguments.get((entry.name, arguments))
-        if other is None or self.swap:
-            return
-        undecided = entry.kind == "child" and entry.status == "waiting"
-        if undecided or (other.status, other.value) != (entry.status, entry.value):
-            self.swap = (
-                f"{label(entry.kind, entry.name)} at position {entry.position} has the arguments that the journal has "
-                f"at position {other.position}, so it gets the result of another call. Restore the order of the calls"
-            )
-
     def _abandon(self, position: str) -> None:
         if (call := self.pending.pop(position, None)) is not None:
             self.abandoned.append(call)
@@ -453,9 +435,8 @@ class Replay(Scheduler):
         self.problem = self.held = self.unwinding = None
         self._unloaded, self.returned = False, True
         self._repeating &= bool(self._unreached)
-        branch = self._branches[self._main]
         self._main = self.create_task(self._compensate(self._ending or _stopped(stop)))
-        self._branches[self._main] = branch
+        self._branches[self._main] = _Branch("undo.")
 
     async def _compensate(self, outcome: Outcome) -> None:
         self.compensating = True
@@ -542,16 +523,6 @@ def _continuation(error: BaseException) -> Outcome | None:
 
 def label(kind: str, name: str) -> str:
     return f"{kind} {name!r}" if name else kind
-
-
-def shield() -> AbstractContextManager[None]:
-    """A block that a cancellation does not interrupt: `Cancelled` is raised at its end instead.
-
-    Timeouts and task groups inside the block still work. Only a second cancellation of the run gives it up.
-    """
-    running("shield()")
-    task = cancellation.current()
-    return nullcontext() if task is None else task.shielded()
 
 
 def running(what: str, advice: str = "") -> Replay:

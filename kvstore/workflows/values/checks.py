@@ -47,6 +47,7 @@ class Checks:
     """What the checks of one client or worker need to know or, if `run` is set, those of one execution."""
 
     lists = False  # every breach is wanted, although none pauses the run
+    cancelled = False  # such a run is not strict, or one that a breach has paused could never compensate
 
     def __init__(
         self,
