@@ -1,4 +1,7 @@
-"""The package uses no private name of aiohttp or asyncio: those change in patch releases."""
+"""The package uses no private name of aiohttp or asyncio: those change in patch releases.
+
+The exception is one module, whose own test checks each such name on every supported Python.
+"""
 
 from __future__ import annotations
 
@@ -18,6 +21,11 @@ DOCUMENTED = {"_replace", "_asdict", "_fields", "_make", "_exit"}  # of named tu
 # Exported in asyncio.__all__ for event loop implementations, such as the one that replays workflows.
 DOCUMENTED |= {"_get_running_loop", "_set_running_loop"}
 DOCUMENTED |= {"_current_frames", "_getframe"}  # of sys
+CHECKED = {  # by tests/workflows/test_asyncio_internals.py
+    "kvstore.workflows.engine.asyncio_internals": {
+        "_exiting", "_parent_task", "_set_result_unless_cancelled", "_state", "_task"
+    }
+}  # fmt: skip
 PRIVATE = re.compile(r"_[A-Za-z]\w*")
 
 
@@ -61,7 +69,7 @@ def test_no_private_names_are_used() -> None:
             name = ".".join(path.relative_to(ROOT).with_suffix("").parts).removesuffix(".__init__")
             found[name] = violations(source, vars(importlib.import_module(name)))
     assert "kvstore.api.http.server" in found
-    assert {name: names for name, names in found.items() if names} == {}
+    assert {name: names for name, names in found.items() if names} == CHECKED
 
 
 @pytest.mark.parametrize(

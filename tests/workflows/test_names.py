@@ -6,6 +6,8 @@ import sys
 
 import pytest
 
+from kvstore.runs.records import Run, decode, encode
+from kvstore.runs.transitions import new_run
 from kvstore.workflows import RunPaused, Worker, origins, workflow
 from tests.workflows.simulated import simulated
 
@@ -162,3 +164,10 @@ def test_origins_of_0_5_are_compared_by_their_classes(define):
     assert origins.clash("process", 1, method, ("Service",)) is None
     assert origins.clash("process", 1, function, ("Service",)) is None
     assert origins.clash("process", 1, method, ("Other",)).certain
+
+
+def test_a_record_shows_release_0_5_only_the_classes(define):
+    run = new_run("run", "process", nonce="n", now=0)
+    for origin, classes in ((define("billing", source=METHOD).origin, ("Service",)), (define("shipping").origin, ())):
+        stored = decode(Run, encode(origins.noted_in(run, origin)))
+        assert (stored.origin, origins.of(stored)) == (classes, origin)

@@ -199,6 +199,9 @@ class Observed(Coroutine[Any, Any, Any]):
         self._work = work
         self._awaited: Any = None
 
+    def __getattr__(self, name: str) -> Any:
+        return getattr(self._work, name)  # for `Task.get_stack` and the like
+
     def __await__(self) -> Generator[Any, None, Any]:
         return self._work.__await__()
 

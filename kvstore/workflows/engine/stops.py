@@ -2,8 +2,8 @@
 
 Invariant: the code is interrupted once its steps have ended or had their time. Only then can a compensation overtake
            a step.
-Invariant: a stop also waits for the cleanup that the code has reached meanwhile, for LONG_GRACE_MS in all. It neither
-           waits for a shielded step nor tells it to end.
+Invariant: a stop also waits for the cleanup that the code has reached meanwhile, for LONG_GRACE_MS in all.
+Invariant: a shielded step is never told to end. A stop need not wait for it, since the shield defers the exception.
 Invariant: a second stop ends the run. It interrupts the code again, and is followed by ABANDON, to which every call
            counts as cleanup.
 Invariant: a run that is ending starts no step, such as a compensation, until the children that it has cancelled have
@@ -189,7 +189,7 @@ class Stops:
 
 
 def _cleans_up(stop: Stop, call: WorkflowCall) -> bool:
-    return stop.kind == ABANDON or (not call.is_shielded and is_cleanup(call.sites))
+    return stop.kind == ABANDON or is_cleanup(call.sites)
 
 
 def _is_later(request: Message, first: Entry) -> bool:
