@@ -61,7 +61,7 @@ async def start(store: Store, fork: Fork, *, nonce: str, now: int, trace: str = 
     if (status := source.run.status) not in FINISHED and status != "paused":
         raise RunConflict(f"run {fork.source!r} is {status}: only a finished or paused run can be forked")
     keys = RunKeys(fork.source)
-    contents = Contents.of(keys, [item async for item in scan(store, keys.prefix)])
+    contents = Contents.of(keys, [item async for item in scan(store, keys.prefix, end=keys.chunks)])
     kept = kept_entries(source.run, list(contents.journal.values()), fork)
     run = replace(_new_run(source.run, contents, fork, nonce, now), trace=trace)
     batches = list(_batches(RunKeys(fork.id), kept, contents))

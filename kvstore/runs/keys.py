@@ -1,5 +1,6 @@
 """The keys of workflow runs. PP is a partition, and TIME has 14 digits.
 
+workflows/PP/run/{ID}/emitted/N     StreamHead, of the stream N
 workflows/PP/run/{ID}/heartbeat/POS Heartbeat, until the step completes
 workflows/PP/run/{ID}/inbox/...     Message: `cancel`, `signal/ID` or `child/POSITION`
 workflows/PP/run/{ID}/input         payload: the list of arguments
@@ -12,6 +13,7 @@ workflows/PP/run/{ID}/result        payload
 workflows/PP/run/{ID}/seen          the last signals that earlier generations read
 workflows/PP/run/{ID}/signals       empty; its version counts signals
 workflows/PP/run/{ID}/wake          empty; its version counts messages
+workflows/PP/run/{ID}/written/N/P   Chunk of the stream N, up to position P. Last, so that other reads can end before it
 workflows/PP/due/NAME/V/TIME/ID     a copy of the Run, claimable from TIME on; V is its version or `any`
 workflows/PP/first/NAME/V/RANK/ID   the same for a run with a priority, once it is due; RANK is 7 digits and a TIME
 workflows/PP/future/TIME/ID         the same for a run with a priority, until it is due
@@ -196,6 +198,7 @@ class RunKeys:
         self._id = escape(run_id)
         self.partition = zlib.crc32(self._id) % PARTITIONS
         self.prefix = prefix = b"%s%02d/run/{%s}/" % (ROOT, self.partition, self._id)
+        self.streams = prefix + b"emitted/"
         self.heartbeats = prefix + b"heartbeat/"
         self.inbox = prefix + b"inbox/"
         self.cancel = self.inbox + b"cancel"
@@ -212,6 +215,7 @@ class RunKeys:
         self.signals = prefix + b"signals"
         self.slot = prefix + b"slot"
         self.wake = prefix + b"wake"
+        self.chunks = prefix + b"written/"
 
     def entry(self, position: str) -> bytes:
         return self.journal + escape(position, "journal position", POSITION_BYTES_MAX)
@@ -230,6 +234,15 @@ class RunKeys:
 
     def published(self, name: str) -> bytes:
         return self.publications + escape_name(name, "published value's name")
+
+    def stream(self, name: str) -> bytes:
+        return self.streams + escape_name(name, "stream name")
+
+    def chunks_of(self, name: str) -> bytes:
+        return self.chunks + escape_name(name, "stream name") + b"/"
+
+    def chunk(self, name: str, last: int) -> bytes:
+        return self.chunks_of(name) + b"%010d" % last
 
     def ranked(self, name: str, version: int | None, priority: int, time: int) -> bytes:
         return due_prefix(self.partition, name, version, ranked=True) + rank(priority) + stamp(time) + b"/" + self._id

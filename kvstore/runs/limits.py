@@ -1,6 +1,6 @@
 """The limits of a workflow run."""
 
-from kvstore.base.limits import KIB
+from kvstore.base.limits import KIB, MIB
 
 ID_BYTES_MAX = 200  # like the next two, after escaping; together they keep every key within KEY_BYTES_MAX
 NAME_BYTES_MAX = 100
@@ -12,6 +12,16 @@ TAGS_MAX = 10  # they are part of the record, which every change of status write
 TAG_VALUE_BYTES_MAX = 256
 PUBLISHED_MAX = 100  # names per run; each wake-up reads their values
 PUBLISHED_BYTES_MAX = 64 * KIB
+STREAMS_MAX = 100  # per run; each wake-up reads their heads
+EMITTED_BYTES_MAX = 64 * KIB  # of one value
+STREAM_BYTES_MAX = 32 * MIB  # of all streams of a run, in all its generations. A run's keys stay in one shard
+STREAM_RESERVE_BYTES = MIB  # beyond that, for workflow code
+EVENT_OVERHEAD_BYTES = 64  # counted for each value, which also bounds their number
+TRANSACTION_EMITTED_BYTES_MAX = 256 * KIB
+STREAM_STEPS_MAX = 1_000  # that have emitted to one stream and not completed, and whose next attempt gets a mark
+STREAM_PAGE_MAX = 1_000
+STREAM_POSITION_MAX = 10**9
+CHUNK_EVENTS_MAX = 500  # part of the stored format: a reader looks this far ahead for the key of a position
 JOURNAL_ENTRIES_MAX = 10_000
 ERROR_CHARACTERS_MAX = 4_000  # for the message, and again for the traceback
 LIST_RUNS_MAX = 1_000

@@ -20,7 +20,7 @@ from kvstore.runs.gates import Gate
 from kvstore.runs.generations import leftover_test
 from kvstore.runs.keys import RunKeys, prefix_end
 from kvstore.runs.limits import LIST_RUNS_MAX
-from kvstore.runs.records import STATUSES, Entry, Message, Published, R, Run, WorkerInfo, try_decode
+from kvstore.runs.records import STATUSES, Entry, Message, Published, R, Run, StreamHead, WorkerInfo, try_decode
 from kvstore.runs.rules import GUARD, INPUT
 from kvstore.runs.store import Store, find_readable, require, scan
 from kvstore.runs.tags import checked_tags
@@ -43,12 +43,14 @@ async def describe(store: Store, run_id: str, *, decode: Callable[[bytes | None]
         (journal, whole_journal),
         (inbox, whole_inbox),
         (published, all_published),
+        (streams, all_streams),
     ) = await asyncio.gather(
         store.get_record(keys.input),
         store.get_record(keys.result),
         _read(store, keys.journal, Entry, leftover),
         _read(store, keys.inbox, Message, leftover),
         _read(store, keys.publications, Published, leftover),
+        _read(store, keys.streams, StreamHead, leftover),
     )
     consumed = {entry.ref for entry in journal.values() if entry.kind == "signal"}
     corrections = store.time_corrections
@@ -60,6 +62,11 @@ async def describe(store: Store, run_id: str, *, decode: Callable[[bytes | None]
             name: decode(published[key].value)
             for key in sorted(published)
             if (name := layout.unescape(key.removeprefix(keys.publications)))
+        },
+        streams={
+            name: streams[key].length
+            for key in sorted(streams)
+            if (name := layout.unescape(key.removeprefix(keys.streams)))
         },
         slot_holders=await _slot_holders(store, run),
         cancel_requested=any(message.kind == "cancel" for message in inbox.values()),
@@ -76,7 +83,7 @@ async def describe(store: Store, run_id: str, *, decode: Callable[[bytes | None]
             for one in inbox.values()
             if one.kind == "signal"
         ],
-        truncated=not (whole_journal and whole_inbox and all_published),
+        truncated=not (whole_journal and whole_inbox and all_published and all_streams),
     )
 
 

@@ -165,6 +165,30 @@ class Published(Record, frozen=True):
     stamp: tuple[int, int, int]  # the run's generation and retries, and the order of the last outcome before it
 
 
+class Emitted(Record, frozen=True, array_like=True):
+    """An event of a stream: a value, or the mark that a step begins another attempt."""
+
+    value: bytes | None  # a payload. None in a mark
+    step: str = ""  # the step's position in the journal. Empty for workflow code
+    attempt: int = 0
+    since: int = 0  # in a mark: the position of the first value of the step's previous attempt
+
+
+class Chunk(Record, frozen=True):
+    first: int  # the position of the first event
+    events: list[Emitted]
+
+
+class StreamHead(Record, frozen=True):
+    """All that a run's next owner needs to continue a stream: see engine/emissions.py."""
+
+    length: int = 0
+    size: int = 0  # as it counts towards STREAM_BYTES_MAX
+    generation: int = 0  # to which the next two belong
+    mark: tuple[int, int] = (0, 0)  # of the last value from workflow code
+    steps: dict[str, int] = {}  # by position, for steps that may run again: where their last attempt's values begin
+
+
 class Heartbeat(Record, frozen=True):
     call: str  # the step's idempotency key, since another call may get its position after a retry
     details: bytes  # a payload

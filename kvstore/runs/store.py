@@ -11,7 +11,7 @@ from kvstore.operations import Condition, Delete, Found, Item, Page, TxnDone, Tx
 from kvstore.runs.errors import RunNotFound, UnreadableRecord
 from kvstore.runs.generations import leftover_test
 from kvstore.runs.keys import RunKeys, prefix_end, unescape
-from kvstore.runs.records import Entry, Message, Published, decode
+from kvstore.runs.records import Entry, Message, Published, StreamHead, decode
 from kvstore.runs.transitions import Stored, unchanged
 
 
@@ -33,12 +33,12 @@ class Store(Protocol):
 
 
 async def scan(
-    store: Store, prefix: bytes, *, start: bytes | None = None, keys_only: bool = False
+    store: Store, prefix: bytes, *, start: bytes | None = None, end: bytes | None = None, keys_only: bool = False
 ) -> AsyncIterator[Item]:
     cursor: bytes | None = start or prefix
     while cursor is not None:
         page = await store.scan_page(
-            start=cursor, end=prefix_end(prefix), limit=1_000, reverse=False, keys_only=keys_only
+            start=cursor, end=end or prefix_end(prefix), limit=1_000, reverse=False, keys_only=keys_only
         )
         for item in page.items:
             yield item
@@ -87,6 +87,7 @@ class Contents:
     journal: dict[str, Entry] = field(default_factory=dict)  # by position
     inbox: list[Message] = field(default_factory=list)  # in order of arrival
     published: dict[str, tuple[int, int, int]] = field(default_factory=dict)  # the stamp of each name's value
+    streams: dict[str, StreamHead] = field(default_factory=dict)  # by name
 
     @classmethod
     def of(cls, keys: RunKeys, items: Iterable[Item]) -> Contents:
@@ -104,6 +105,8 @@ class Contents:
                 contents.owner = item
             elif item.key.startswith(keys.publications) and (name := unescape(item.key[len(keys.publications) :])):
                 contents.published[name] = decode(Published, item.value).stamp
+            elif item.key.startswith(keys.streams) and (name := unescape(item.key[len(keys.streams) :])):
+                contents.streams[name] = decode(StreamHead, item.value)
         return contents
 
 

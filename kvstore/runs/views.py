@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import base64
 import math
+from collections.abc import Callable
 from datetime import datetime
 from typing import Any, Literal
 
@@ -14,7 +15,7 @@ import msgspec
 
 from kvstore.base.time_corrections import Corrections
 from kvstore.runs import envelope
-from kvstore.runs.records import FINISHED, Failure, Run, Status
+from kvstore.runs.records import FINISHED, Emitted, Failure, Run, Status
 
 JSON_DEPTH_MAX = 100
 UNREADABLE = "<unreadable>"
@@ -69,6 +70,7 @@ class RunDetail(RunInfo, kw_only=True):
     input: Any = None
     result: Any = None
     published: dict[str, Any] = {}
+    streams: dict[str, int] = {}  # the last position of each
     cancel_requested: bool = False
     slot_holders: list[str] = []  # while it waits for a concurrency limit: some of the runs that hold the slots
     timeline: list[TimelineEntry] = []
@@ -79,6 +81,29 @@ class RunDetail(RunInfo, kw_only=True):
 class RunPage(msgspec.Struct):
     runs: list[RunInfo]  # may be empty although more follow
     cursor: str | None  # None = finished
+
+
+class StreamEvent(msgspec.Struct, kw_only=True):
+    """A value, or a retry: its step begins again, which replaces that step's values from position `since` on."""
+
+    position: int
+    kind: Literal["value", "retry"]
+    value: Any
+    step: str | None  # its position in the timeline. None for workflow code
+    attempt: int | None
+    since: int | None
+
+
+class StreamPage(msgspec.Struct, kw_only=True):
+    events: list[StreamEvent]
+    position: int  # after which to continue
+    more: bool  # further events may be stored already
+    status: Status  # of the run, before the events were read
+
+
+class StreamEnd(msgspec.Struct, kw_only=True):
+    status: Status
+    error: Failure | None
 
 
 class ScheduleInfo(msgspec.Struct, kw_only=True):
@@ -131,6 +156,17 @@ def info_of(run: Run, corrections: Corrections) -> RunInfo:
         generation=run.generation,
         priority=run.priority,
         forked_from=run.forked_from or None,
+    )
+
+
+def event_of(position: int, event: Emitted, decode: Callable[[bytes], Any]) -> StreamEvent:
+    return StreamEvent(
+        position=position,
+        kind="retry" if event.value is None else "value",
+        value=None if event.value is None else decode(event.value),
+        step=event.step or None,
+        attempt=event.attempt or None,
+        since=event.since or None,
     )
 
 

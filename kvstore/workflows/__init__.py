@@ -8,7 +8,7 @@ Invariant: a journalled step never runs again. An interrupted one may, with the 
 Invariant: time and randomness come from the client or the loop, so that workers can be simulated.
 """
 
-from kvstore.runs.views import RunDetail, RunInfo, RunPage, ScheduleDetail, ScheduleInfo, SchedulePage
+from kvstore.runs.views import RunDetail, RunInfo, RunPage, ScheduleDetail, ScheduleInfo, SchedulePage, StreamEvent
 from kvstore.workflows.check import CheckReport, RunProblem
 from kvstore.workflows.client import Workflows
 from kvstore.workflows.client_types import RunId
@@ -28,6 +28,7 @@ from kvstore.workflows.errors import (
     RunNotFound,
     RunPaused,
     ScheduleNotFound,
+    StreamFull,
     UnreadableRecord,
     WorkflowError,
 )
@@ -35,6 +36,7 @@ from kvstore.workflows.primitives import (
     Cancelled,
     compensate,
     continue_as_new,
+    emit,
     now,
     patched,
     publish,
@@ -43,6 +45,7 @@ from kvstore.workflows.primitives import (
     sleep,
     wait_signal,
 )
+from kvstore.workflows.streams import RunStream
 from kvstore.workflows.testing import step_context
 from kvstore.workflows.values.hints import Converter
 from kvstore.workflows.values.payload import Codec
@@ -71,11 +74,14 @@ __all__ = [
     "RunPage",
     "RunPaused",
     "RunProblem",
+    "RunStream",
     "ScheduleDetail",
     "ScheduleInfo",
     "ScheduleNotFound",
     "SchedulePage",
     "Step",
+    "StreamEvent",
+    "StreamFull",
     "UnreadableRecord",
     "Worker",
     "Workflow",
@@ -84,6 +90,7 @@ __all__ = [
     "compensate",
     "continue_as_new",
     "current",
+    "emit",
     "now",
     "patched",
     "publish",

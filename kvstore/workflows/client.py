@@ -5,7 +5,8 @@ from __future__ import annotations
 import asyncio
 import builtins
 from collections.abc import Coroutine, Mapping, Sequence
-from typing import Any
+from functools import partial
+from typing import Any, TypeVar, overload
 
 from msgspec.structs import replace
 
@@ -23,14 +24,15 @@ from kvstore.runs.views import RunDetail, RunInfo, RunPage, ScheduleDetail, Sche
 from kvstore.workflows import origins, tracing
 from kvstore.workflows.client_types import typed_result, typed_schedule, typed_start, typed_start_in
 from kvstore.workflows.definitions import Duration, Workflow
-from kvstore.workflows.errors import RunCancelled, RunFailed, RunPaused
+from kvstore.workflows.errors import STOPPED_BY
 from kvstore.workflows.outcomes import Ending, wait, wait_published
+from kvstore.workflows.streams import RunStream
 from kvstore.workflows.values import payload
 from kvstore.workflows.values.hints import Converter
 
-UNAWAITED_MAX = 256
+T = TypeVar("T")
 
-_STOPPED = {"failed": RunFailed, "cancelled": RunCancelled, "paused": RunPaused}
+UNAWAITED_MAX = 256
 TRAILING_SECONDS_MAX = 5.0  # a local clock that is further ahead of the store's is wrong
 
 
@@ -128,7 +130,7 @@ class Workflows(Recipe[C]):
         self._unawaited.discard(id)
         run, found = await wait(kv, id, checked_timeout(timeout), self._local_ending(id), new=new)
         if run.status != "completed":
-            raise _STOPPED[run.status](id, run.error)
+            raise STOPPED_BY[run.status](id, run.error)
         found = envelope.join(found, run.result_notes)
         payloads = self._payloads.under(run.rules or len(run.result_notes))  # 0.3.0 may have dropped the rules
         if type is None and (workflow := self._definition(run)):
@@ -144,6 +146,28 @@ class Workflows(Recipe[C]):
         """
         data = await wait_published(kv, id, name, checked_timeout(timeout))
         return self._payloads.decode(data, Any if type is None else type, f"the value {name!r} of run {id!r}")
+
+    @overload
+    def stream(
+        self, id: str, name: str, *, after: int = 0, timeout: float | None = None, type: type[T]
+    ) -> RunStream[T]: ...
+    @overload
+    def stream(
+        self, id: str, name: str, *, after: int = 0, timeout: float | None = None, type: Any = None
+    ) -> RunStream[Any]: ...
+    def stream(
+        self, id: str, name: str, *, after: int = 0, timeout: float | None = None, type: Any = None
+    ) -> RunStream[Any]:
+        """Iterate over the values that the run emits under `name`, decoded as `type`, until the run ends.
+
+        `after` is the `position` of an earlier reader. After the last value, a run that did not complete raises as in
+        `result`. A wait of `timeout` seconds for the next value raises TimeoutError, and the iteration can go on.
+        """
+        what = f"a value in stream {name!r} of run {id!r}"
+        decode = partial(self._payloads.decode, hint=Any if type is None else type, what=what)
+        if (timeout := checked_timeout(timeout)) == 0:
+            raise ValueError("the timeout must be above 0, or None")
+        return RunStream(self._kv, id, name, after, timeout, decode)
 
     @bridged
     async def describe(self, kv: Client, id: str) -> RunDetail:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import hashlib
 import logging
 from collections.abc import Callable
+from concurrent.futures import Future
 from contextvars import ContextVar
 from dataclasses import dataclass, field
 from typing import Any
@@ -12,6 +13,8 @@ from typing import Any
 from kvstore.runs.records import Run
 from kvstore.workflows import logs
 from kvstore.workflows.values.payload import PLAIN, Payloads
+
+Emitter = Callable[[str, bytes], Future[None] | None]  # the step must wait for the future, if there is one
 
 
 class AttemptState:
@@ -42,6 +45,7 @@ class RunContext:
     _kv: Callable[[], Any] | None = field(default=None, kw_only=True, repr=False, compare=False)
     payloads: Payloads = field(default=PLAIN, kw_only=True, repr=False, compare=False)
     publisher: Callable[[str, bytes], None] | None = field(default=None, kw_only=True, repr=False, compare=False)
+    emitter: Emitter | None = field(default=None, kw_only=True, repr=False, compare=False)
     progress: AttemptState = field(default=AttemptState(), kw_only=True, repr=False, compare=False)
 
     def heartbeat(self, details: Any = None) -> None:

@@ -19,6 +19,7 @@ __all__ = [
     "RunNotFound",
     "RunPaused",
     "ScheduleNotFound",
+    "StreamFull",
     "UnreadableRecord",
     "WorkflowError",
 ]
@@ -34,6 +35,10 @@ class PayloadError(WorkflowError, TypeError):
 
 class PayloadTooLarge(PayloadError, ValueError):
     """An encoded value exceeds its size limit."""
+
+
+class StreamFull(PayloadTooLarge):
+    """A step has emitted more than the run's streams can hold. Like any PayloadError, it is not retried."""
 
 
 class FailRun(WorkflowError):
@@ -85,3 +90,6 @@ class RunPaused(RunError):
     """The run continues after `retry`."""
 
     _outcome = "is paused"
+
+
+STOPPED_BY: dict[str, type[RunError]] = {"failed": RunFailed, "cancelled": RunCancelled, "paused": RunPaused}

@@ -5,13 +5,14 @@ from __future__ import annotations
 import asyncio
 import inspect
 from collections.abc import Awaitable, Coroutine, Generator
+from concurrent.futures import Future
 from contextlib import AbstractContextManager, nullcontext
 from contextvars import copy_context
 from datetime import UTC, datetime
 from typing import Any, NoReturn, ParamSpec, TypeVar, cast, overload
 
 from kvstore.runs.keys import escape_name
-from kvstore.runs.limits import PUBLISHED_BYTES_MAX
+from kvstore.runs.limits import EMITTED_BYTES_MAX, PUBLISHED_BYTES_MAX
 from kvstore.runs.ticks import tick_of
 from kvstore.workflows.context import CURRENT, current
 from kvstore.workflows.definitions import Duration, Invocation, Step, seconds
@@ -72,8 +73,8 @@ async def wait_signal(name: str, timeout: Duration | None = None, *, type: Any =
 async def continue_as_new(*args: Any, **kwargs: Any) -> NoReturn:
     """Start the workflow again with these arguments and an empty journal. Raises PayloadError if they do not fit.
 
-    The run keeps its id, tags, unread signals and published values. The call ends the code like a `return`: `finally`
-    blocks run, other branches and their children are cancelled, and compensations are dropped. It raises a
+    The run keeps its id, tags, unread signals, published values and streams. The call ends the code like a `return`:
+    `finally` blocks run, other branches and their children are cancelled, and compensations are dropped. It raises a
     BaseException to do so, which must reach the workflow function: await a task that calls this. It raises Cancelled
     instead if the code has already seen a cancellation or timeout.
     """
@@ -100,20 +101,59 @@ def publish(name: str, value: Any) -> Awaitable[None]:
     return _Done()
 
 
+def emit(name: str, value: Any) -> Awaitable[None]:
+    """Append a value to the stream `name`, from workflow code or a step. A plain step omits `await`.
+
+    `Workflows.stream` reads it. A step waits only while the store is behind, and gets StreamFull at the run's limit.
+    """
+    escape_name(name, "stream name")
+    context = CURRENT.get()
+    data = (context.payloads if context else payload.PLAIN).encode(
+        value, f"the value for stream {name!r}", EMITTED_BYTES_MAX
+    )
+    if context is None or not context.attempt:
+        running("emit()", ", or from a step").emit(name, data)
+    elif context.emitter is not None and (room := context.emitter(name, data)) is not None:
+        if asyncio._get_running_loop() is not None:
+            return _Waiting(room)
+        room.result()
+    return _Done()
+
+
 class _Done(Coroutine[Any, Any, None]):
     """A finished coroutine that need not be awaited."""
 
     def __await__(self) -> Generator[Any, None, None]:
         yield from ()
 
-    def send(self, value: Any) -> NoReturn:
+    def send(self, value: Any) -> Any:
         raise StopIteration
 
-    def throw(self, error: Any, *_: Any) -> NoReturn:
+    def throw(self, error: Any, *_: Any) -> Any:
         raise error
 
     def close(self) -> None:
         pass
+
+
+class _Waiting(_Done):
+    """Waits for a future, but only if it is awaited."""
+
+    def __init__(self, future: Future[None]) -> None:
+        self._steps = self._wait(future)
+
+    @staticmethod
+    def _wait(future: Future[None]) -> Generator[Any, None, None]:
+        yield from asyncio.wrap_future(future).__await__()
+
+    def __await__(self) -> Generator[Any, None, None]:
+        return self._steps
+
+    def send(self, value: Any) -> Any:
+        return self._steps.send(value)
+
+    def throw(self, error: Any, *_: Any) -> Any:
+        return self._steps.throw(error)
 
 
 async def now() -> datetime:

@@ -23,6 +23,7 @@ class StepRecord(AttemptState):
         self._payloads = payloads
         self.heartbeats: list[Any] = []
         self.published: dict[str, Any] = {}
+        self.emitted: dict[str, list[Any]] = {}
 
     def cancel(self) -> None:
         """Make `current().cancelled` true. Any thread may call this."""
@@ -60,10 +61,22 @@ def step_context(
     def publish(name: str, value: bytes) -> None:
         record.published[name] = payload.decode(value)
 
+    def emit(name: str, value: bytes) -> None:
+        record.emitted.setdefault(name, []).append(payload.decode(value))
+
     key = uuid.uuid4().hex if idempotency_key is None else idempotency_key
     token = CURRENT.set(
         RunContext(
-            run_id, workflow, key, attempt, step=step, _kv=client, payloads=payloads, publisher=publish, progress=record
+            run_id,
+            workflow,
+            key,
+            attempt,
+            step=step,
+            _kv=client,
+            payloads=payloads,
+            publisher=publish,
+            emitter=emit,
+            progress=record,
         )
     )
     try:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import concurrent.futures
+import dataclasses
 import functools
 import inspect
 import math
@@ -18,12 +19,13 @@ from kvstore.recipes import no_room
 from kvstore.recipes.django_connections import RecycledConnections, refuse_quiet_rollback, repair_async_connections
 from kvstore.recipes.tasks import is_closing, is_ctrl_c, spawn
 from kvstore.runs.limits import TIME_MAX
-from kvstore.runs.records import Entry, Failure, decode, encode
+from kvstore.runs.records import Emitted, Entry, Failure, decode, encode
 from kvstore.runs.transitions import Transition
 from kvstore.workflows import hooks, logs, tracing
 from kvstore.workflows.context import CURRENT, AttemptState, RunContext, digest
 from kvstore.workflows.definitions import Invocation
 from kvstore.workflows.engine import step_clients
+from kvstore.workflows.engine.emissions import Withheld
 from kvstore.workflows.engine.heartbeats import AttemptProgress
 from kvstore.workflows.engine.journal import Journal, Lost, is_outage, log
 from kvstore.workflows.engine.replay import WorkflowCall
@@ -90,9 +92,11 @@ class Attempt:
             _kv=lambda: step_clients.for_step(journal.kv),
             payloads=journal.payloads,
             publisher=self._publish,
+            emitter=self._emit,
         )
         self._variables = call.variables
         self._span: Any = None
+        self._withheld: Withheld | None = None  # from the last call of a transactional step's function
         self._thread = concurrent.futures.Future[None]()  # running while a thread is inside the step
         self._committing = concurrent.futures.Future[None]()  # either that thread starts it, or the loop cancels it
         self._leaving_hook = False  # on the event loop
@@ -133,7 +137,10 @@ class Attempt:
 
     async def commit(self) -> Entry | None:
         """Run a transactional step. A completed entry is already stored. None means that the attempt does not count."""
-        return await within(self._variables, self._traced(self._commit()))
+        entry = await within(self._variables, self._traced(self._commit()))
+        if entry is not None and entry.order and self._withheld is not None:
+            self._withheld.committed()
+        return entry
 
     def give_up(self, task: asyncio.Task[None]) -> None:
         """Cancel the attempt's task. A hook that is committing or rolling back gets time to finish."""
@@ -177,10 +184,19 @@ class Attempt:
 
     def _publish(self, name: str, value: bytes) -> None:
         """A thread that outlives its attempt must not replace later values."""
-        if (awaited := self._awaited) is not None and not awaited.done():
+        if self._is_awaited():
             self._journal.publications.offer(name, value)
 
+    def _emit(self, name: str, value: bytes) -> concurrent.futures.Future[None] | None:
+        journal, event = self._journal, Emitted(value, self._entry.position, self._entry.attempts)
+        return journal.emissions.offer(name, event, self._is_awaited, journal.publications.wake)
+
+    def _is_awaited(self) -> bool:
+        return (awaited := self._awaited) is not None and not awaited.done()
+
     async def _run(self) -> Entry | None:
+        if (emissions := self._journal.emissions).used:
+            emissions.begin(self._entry.position, self._entry.attempts, self._journal.publications.wake)
         try:
             return await self._invoke(self._step.timeout)
         except (Lost, CodecError):
@@ -227,12 +243,16 @@ class Attempt:
         if cancel is not None and journal.cancel is None:
             raise _CancelArrived
         limit = (self._step.timeout or TRANSACTION_SECONDS) + READ_SLACK_SECONDS
+        withheld = self._withheld = Withheld(journal.emissions, self._entry.position, self._entry.attempts)
+        self._context = dataclasses.replace(self._context, emitter=withheld.offer)
         try:  # the step may cancel its task, which must not be the execution's
             entry = journal.ordered(await spawn(self._invoke(limit, txn)))
         except asyncio.CancelledError as error:
             if (task := asyncio.current_task()) and task.cancelling():
                 raise
             raise self._cancellation(error) from error
+        for put in withheld.writes():
+            txn.put(put.key, put.value)
         txn.put(keys.entry(entry.position), encode(entry))
         txn.put(keys.owner, journal.owner)
         return entry

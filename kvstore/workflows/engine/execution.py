@@ -167,6 +167,8 @@ class Execution:
                     return result
         finally:
             self._state = State.ENDED
+            if self._journal.emissions.used:
+                self._journal.emissions.close()
             for running in self._running.values():
                 running.attempt.give_up(running.task)
             if not self._loop.is_closed():
@@ -185,6 +187,8 @@ class Execution:
         self._journal.payloads.checks.cancelled = self._journal.cancel is not None
         self._replay.pauses_on_error = self._workflow.on_error == "pause"
         self._replay.start(functools.partial(self._workflow.execute, self._journal.input), self._workflow.code)
+        if self._journal.emissions.used:
+            self._journal.unwritten += self._journal.emissions.rewind(self._replay.order)
         self._collect(replayed=True)
         if self._run.after_interruption:
             now = self._journal.now()
@@ -200,6 +204,8 @@ class Execution:
 
     def _advance(self) -> None:
         self._journal.unwritten += self._journal.publications.from_steps(self._replay.order)
+        if self._journal.emissions.used:
+            self._journal.unwritten += self._journal.emissions.from_steps()
         while self._attempted:
             call, entry = self._attempted.popleft()
             self._running.pop(call, None)
@@ -273,6 +279,11 @@ class Execution:
         if replay.published:
             journal.unwritten += journal.publications.from_workflow(replay.published, replay.order, replayed=replayed)
             replay.published.clear()
+        if journal.emissions.used:  # a step that the code has just given up may have emitted since the round began
+            journal.unwritten += journal.emissions.from_steps()
+        if replay.emitted:
+            journal.unwritten += journal.emissions.from_workflow(replay.emitted)
+            replay.emitted.clear()
         while replay.issued:
             if not (call := replay.issued.popleft()).future.done():
                 self._begin(call)

@@ -37,6 +37,7 @@ from kvstore.runs.keys import RunKeys
 from kvstore.runs.records import Entry, Failure, Message, Run, encode
 from kvstore.runs.rules import CANCELLATION_RULES, GUARD, RULES, guard, rules_of
 from kvstore.runs.transitions import Transition
+from kvstore.workflows.engine.emissions import Emissions
 from kvstore.workflows.engine.publications import Publications
 from kvstore.workflows.engine.scheduler import CannotContinue
 from kvstore.workflows.values.payload import PLAIN, Payloads
@@ -78,6 +79,7 @@ class Journal:
         self.attempts: set[asyncio.Future[None]] = set()  # in a strict run: one for each attempt in progress
         self.cancel: Message | None = None
         self.publications = Publications(run, self.keys)
+        self.emissions = Emissions(run.generation, self.keys, self.entries)
         self.wake = 0  # the version of the wake key that the messages cover
         self.stale = False  # the inbox may have more messages
         self.version = 1  # of the owner key
@@ -114,7 +116,7 @@ class Journal:
     async def load(self, items: Sequence[Item] | None) -> None:
         async def scan() -> list[Item]:
             keep = self._child_filter()
-            return [item async for item in store.scan(self.kv, self.keys.prefix) if keep(item)]
+            return [item async for item in store.scan(self.kv, self.keys.prefix, end=self.keys.chunks) if keep(item)]
 
         if items is None:
             items = await self.persist(scan)
@@ -128,6 +130,8 @@ class Journal:
         contents = store.Contents.of(self.keys, items)
         self.input = contents.input or b""
         self.publications.stamps = contents.published
+        if contents.streams:
+            self.emissions.load(contents.streams)
         for entry in contents.journal.values():
             self.remember(entry)
         self.rules = rules_of(self.run, self.entries)
@@ -212,6 +216,8 @@ class Journal:
     def check_size(self) -> None:
         if self._bytes > JOURNAL_BYTES_MAX:
             raise CannotContinue(f"the journal exceeds {JOURNAL_BYTES_MAX} bytes: return keys instead of large values")
+        if self.emissions.used:
+            self.emissions.check_size()
 
     async def flush(self) -> None:
         self._timeouts.clear()

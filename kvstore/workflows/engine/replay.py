@@ -20,11 +20,11 @@ from typing import Any, NamedTuple
 from msgspec.structs import replace
 
 from kvstore.recipes.tasks import detach_decimal, is_closing
-from kvstore.runs.limits import JOURNAL_ENTRIES_MAX, POSITION_BYTES_MAX
+from kvstore.runs.limits import JOURNAL_ENTRIES_MAX, POSITION_BYTES_MAX, STREAM_BYTES_MAX, STREAM_RESERVE_BYTES
 from kvstore.runs.records import Entry, Failure, Run, Status
 from kvstore.runs.rules import GUARD, INPUT, has_cancellation_rules, rules_of
 from kvstore.workflows.context import CURRENT, RunContext, digest
-from kvstore.workflows.engine import asyncio_internals, cancellation, wait_for
+from kvstore.workflows.engine import asyncio_internals, cancellation, emissions, wait_for
 from kvstore.workflows.engine.cancellation import CancellableTask, Shield
 from kvstore.workflows.engine.cleanup import Sites, is_cleanup
 from kvstore.workflows.engine.scheduler import CannotContinue, Exhausted, Scheduler, SignalTask, Unloaded
@@ -113,6 +113,9 @@ class Replay(Scheduler):
         self.decided: deque[tuple[str, bool]] = deque()  # new results of `patched`
         self.validated: deque[Entry] = deque()  # entries that have gained the outcome of a validation
         self.published: dict[str, tuple[bytes, int]] = {}  # the last new value of each name, and `order` at that time
+        self.emitted: list[tuple[str, bytes, emissions.Mark]] = []  # the execution consumes these too
+        self._marks: dict[str, emissions.Mark] = {}  # of each stream's last value
+        self._emitted_bytes = 0
         self.order = 0  # of the last outcome that the code has seen
         self.stops: list[Entry] = []  # the cancellations and the timeout that have been delivered
         self.compensations: list[Callable[[], Awaitable[object]]] = []
@@ -292,6 +295,16 @@ class Replay(Scheduler):
         if self.problem is not None or self._unloaded:
             raise Unloaded
         self.published[name] = value, self.order
+
+    def emit(self, name: str, value: bytes) -> None:
+        if self.problem is not None or self._unloaded:
+            raise Unloaded
+        self._emitted_bytes += emissions.size_of(value)
+        if self._emitted_bytes > STREAM_BYTES_MAX + STREAM_RESERVE_BYTES:  # a loop that never waits must end too
+            self.exhaust(emissions.TOO_LARGE)
+        order, count = self._marks.get(name, (0, 0))
+        mark = self._marks[name] = self.order, count + 1 if order == self.order else 1
+        self.emitted.append((name, value, mark))
 
     def raised(self, error: Exception, entry: Entry) -> Exception:
         """Remember which entry an exception came from, in case it ends the run."""

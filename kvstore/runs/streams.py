@@ -1,0 +1,170 @@
+"""Reads the streams of a run: one page, or everything until the run stops. The client and the REST API share this.
+
+A stream is a sequence of events, with positions from 1, stored in chunks. Its owner writes it: see engine/emissions.py.
+
+Invariant: a stored chunk never changes, and positions have no gaps. A position thus resumes a stream on any node.
+Invariant: a run's last chunks commit no later than the record that stops it, and are deleted no earlier than it.
+"""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Sequence
+from typing import NamedTuple, Protocol
+
+from kvstore.base.errors import Compacted, Invalid, InvalidResumeToken
+from kvstore.operations import Found, Page
+from kvstore.runs.errors import RunNotFound, UnreadableRecord
+from kvstore.runs.keys import RunKeys, prefix_end
+from kvstore.runs.limits import CHUNK_EVENTS_MAX, STREAM_PAGE_MAX, STREAM_POSITION_MAX
+from kvstore.runs.records import FINISHED, Chunk, Emitted, Run, decode
+from kvstore.runs.store import existing
+from kvstore.runs.transitions import Stored
+
+Numbered = tuple[int, Emitted]  # an event and its position
+Change = tuple[bytes, bytes | None]  # a key and its new value
+_STOPPED = FINISHED | {"paused"}
+
+
+class Reads(Protocol):
+    async def get_record(self, key: bytes, /) -> Found | None: ...
+
+    async def scan_page(self, *, start: bytes, end: bytes, limit: int, reverse: bool) -> Page: ...
+
+
+class Changes(Protocol):
+    """An open watch."""
+
+    async def next(self) -> Sequence[Change]:
+        """Safe to cancel."""
+
+    async def close(self) -> None: ...
+
+
+class Source(Reads, Protocol):
+    async def watch(self, start: bytes, end: bytes) -> Changes: ...
+
+
+class Part(NamedTuple):
+    run: Run  # as it was before the events were read
+    events: list[Numbered]
+    more: bool  # further events may be stored already
+
+
+def check_position(after: object) -> None:
+    if type(after) is not int or not 0 <= after <= STREAM_POSITION_MAX:
+        raise Invalid(f"after must be a position in the stream, or 0 for its beginning, not {after!r:.60}")
+
+
+async def read(store: Reads, run_id: str, name: str, after: int, limit: int = STREAM_PAGE_MAX) -> Part:
+    """The events that follow a position. Raises RunNotFound or UnreadableRecord."""
+    keys = RunKeys(run_id)
+    start, end = keys.chunk(name, after + 1), keys.chunk(name, after + limit + CHUNK_EVENTS_MAX)
+    run = _run(run_id, await _value(store, keys.record))
+    page = await store.scan_page(start=start, end=end, limit=limit, reverse=False)
+    _run(run_id, await _value(store, keys.record), like=run)  # or a deletion could pass for the end of the stream
+    events: list[Numbered] = []
+    for item in page.items:
+        events += _events(item.value, after + len(events))
+    return Part(run, events[:limit], page.cursor is not None or len(events) >= limit)
+
+
+class Follower:
+    """Reads what is stored, and then follows a watch of the run's record and the chunks."""
+
+    def __init__(self, run_id: str, name: str, after: int) -> None:
+        check_position(after)
+        self.stopped: Run | None = None  # the finished or paused run, once `next` has returned all events
+        self._keys = RunKeys(run_id)
+        self._chunks = self._keys.chunks_of(name)
+        self._run_id = run_id
+        self._name = name
+        self._position = after
+        self._run: Run | None = None  # the latest record that was seen
+        self._watch: Changes | None = None
+        self._changes: deque[Change] = deque()
+        self._covered = False  # the watch reports every chunk beyond the position
+        self._reading = True
+
+    async def next(self, source: Source) -> list[Numbered]:
+        """Wait for events. Returns none only once the run has stopped. Safe to cancel. Raises like `read`."""
+        while self.stopped is None:
+            try:
+                events = await (self._read(source) if self._reading else self._follow())
+            except (Compacted, InvalidResumeToken):  # the reader was slow, or the keyspace was restored
+                await self.close()
+                continue
+            if events:
+                self._position = events[-1][0]
+                return events
+        return []
+
+    async def close(self) -> None:
+        watch, self._watch, self._covered, self._reading = self._watch, None, False, True
+        self._changes.clear()
+        if watch is not None:
+            await watch.close()
+
+    async def _read(self, source: Source) -> list[Numbered]:
+        try:
+            run, events, more = await read(source, self._run_id, self._name, self._position)
+            _require_same(run, self._run)
+        except RunNotFound:
+            if not self._covered:
+                raise
+            self._reading = False  # after a short retention, the watch still has the last chunks
+            return []
+        self._run = run
+        if more:
+            return events
+        if run.status in _STOPPED:
+            self.stopped = run
+        elif self._watch is not None:
+            self._covered, self._reading = True, False
+        elif not events:
+            self._watch = await source.watch(self._keys.record, prefix_end(self._chunks))
+        return events
+
+    async def _follow(self) -> list[Numbered]:
+        assert self._watch is not None
+        assert self._run is not None
+        while not self._changes:
+            self._changes.extend(await self._watch.next())
+        key, value = self._changes.popleft()
+        if key == self._keys.record:
+            try:
+                self._run = _run(self._run_id, value, like=self._run)
+            except RunNotFound:
+                if self._run.status not in _STOPPED:
+                    await self.close()
+                    raise
+                self.stopped = self._run
+            # Within one revision the record comes before the chunks, so only a read can tell that none is left.
+            self._reading = self._run.status in _STOPPED
+        elif value is not None and key.startswith(self._chunks):
+            return _events(value, self._position)
+        return []
+
+
+def _events(data: bytes, after: int) -> list[Numbered]:
+    chunk = decode(Chunk, data)
+    if chunk.first > after + 1:
+        raise UnreadableRecord(f"the stream lacks the positions from {after + 1} to {chunk.first - 1}")
+    return list(enumerate(chunk.events, chunk.first))[after + 1 - chunk.first :]
+
+
+async def _value(store: Reads, key: bytes) -> bytes | None:
+    found = await store.get_record(key)
+    return None if found is None else found.value
+
+
+def _run(run_id: str, record: bytes | None, like: Run | None = None) -> Run:
+    run = existing(run_id, None if record is None else Stored.of(record)).run
+    _require_same(run, like)
+    return run
+
+
+def _require_same(run: Run, earlier: Run | None) -> None:
+    """The nonce cannot tell, because each generation has its own."""
+    if earlier is not None and run.created_at != earlier.created_at:
+        raise RunNotFound(f"run {run.id!r} was deleted, and another run has its id")

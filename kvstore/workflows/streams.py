@@ -1,0 +1,144 @@
+"""`RunStream`: iterates over a run's stream with either client. The waits last through any outage."""
+
+from __future__ import annotations
+
+import math
+from collections import deque
+from collections.abc import Callable, Sequence
+from typing import Any, Generic, Self, TypeVar
+
+from kvstore.client import Client, Found, Page, Watch
+from kvstore.recipes.bridge import Resource
+from kvstore.recipes.timeouts import caller_timeout
+from kvstore.runs.streams import Change, Follower, Numbered
+from kvstore.runs.views import StreamEvent, event_of
+from kvstore.workflows.errors import STOPPED_BY
+
+T = TypeVar("T")
+
+
+class RunStream(Resource[Any], Generic[T]):
+    """From `Workflows.stream`. Read it with `async for` on a Client, and with `for` on a SyncClient, in one task.
+
+    Its watch ends with the run, at the end of a `with` block, or when the object is dropped.
+
+    Invariant: `position` is that of the last event taken, so a timeout or a cancellation loses none.
+    """
+
+    def __init__(
+        self, kv: Any, run_id: str, name: str, after: int, timeout: float | None, decode: Callable[[bytes], T]
+    ) -> None:
+        super().__init__(kv)
+        self.position = after  # `after=` resumes here
+        self._follower = Follower(run_id, name, after)
+        self._subject = f"stream {name!r} of run {run_id!r}"
+        self._timeout = timeout
+        self._decode = decode
+        self._unread: deque[Numbered] = deque()
+        self._closed = False
+
+    def events(self) -> StreamEvents:
+        """Iterate over the values together with their positions and steps, and over the marks of retries."""
+        return StreamEvents(self)
+
+    def __iter__(self) -> Self:
+        self._blocking()
+        return self
+
+    def __next__(self) -> T:
+        while (event := self._next()).kind != "value":
+            pass
+        return event.value  # type: ignore[no-any-return]
+
+    def __aiter__(self) -> Self:
+        self._asynchronous()
+        return self
+
+    async def __anext__(self) -> T:
+        while (event := await self._anext()).kind != "value":
+            pass
+        return event.value  # type: ignore[no-any-return]
+
+    def _next(self) -> StreamEvent:
+        self._blocking()
+        if not self._unread:
+            self._run(self._fetch)
+        return self._take(StopIteration)
+
+    async def _anext(self) -> StreamEvent:
+        if not self._unread:
+            await self._fetch(self._asynchronous())
+        return self._take(StopAsyncIteration)
+
+    def _take(self, end: type[Exception]) -> StreamEvent:
+        """The position passes a value that cannot be decoded, so that the caller may go on after the error."""
+        if self._unread:
+            self.position, event = self._unread.popleft()
+            return event_of(self.position, event, self._decode)
+        if (run := self._follower.stopped) is not None and run.status != "completed" and not self._closed:
+            raise STOPPED_BY[run.status](run.id, run.error)
+        raise end
+
+    async def _fetch(self, kv: Client) -> None:
+        if self._closed:
+            return
+        try:
+            async with caller_timeout(self._timeout):
+                self._unread.extend(await self._follower.next(_Source(kv)))
+        except TimeoutError:
+            raise TimeoutError(f"{self._subject} had nothing new within {self._timeout:g} s") from None
+        if self._follower.stopped is not None:
+            await self._follower.close()
+
+    async def _open(self, kv: Client) -> None:
+        """The first read opens the watch."""
+
+    async def _close(self, kv: Client) -> None:
+        self._closed = True
+        self._unread.clear()
+        await self._follower.close()
+
+
+class StreamEvents:
+    """From `RunStream.events`. It shares the stream's position."""
+
+    def __init__(self, stream: RunStream[Any]) -> None:
+        self._stream = stream
+
+    def __iter__(self) -> Self:
+        return self
+
+    def __next__(self) -> StreamEvent:
+        return self._stream._next()
+
+    def __aiter__(self) -> Self:
+        return self
+
+    async def __anext__(self) -> StreamEvent:
+        return await self._stream._anext()
+
+
+class _Source:
+    def __init__(self, kv: Client) -> None:
+        self._kv = kv
+
+    async def get_record(self, key: bytes, /) -> Found | None:
+        return await self._kv.get_record(key, timeout=math.inf)
+
+    async def scan_page(self, *, start: bytes, end: bytes, limit: int, reverse: bool) -> Page:
+        return await self._kv.scan_page(start=start, end=end, limit=limit, reverse=reverse, timeout=math.inf)
+
+    async def watch(self, start: bytes, end: bytes) -> _Changes:
+        return _Changes(await self._kv.watch(start=start, end=end, timeout=math.inf).open())
+
+
+class _Changes:
+    def __init__(self, watch: Watch) -> None:
+        self._watch = watch
+
+    async def next(self) -> Sequence[Change]:
+        event = await self._watch.next()
+        return [(event.key, event.value)] if event else []
+
+    async def close(self) -> None:
+        await self._watch.close()
