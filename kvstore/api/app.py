@@ -34,6 +34,7 @@ from kvstore.api.rest.leases import LeaseEndpoint
 from kvstore.api.rest.placement import PlacementEndpoint
 from kvstore.api.rest.ranges import RangeEndpoint
 from kvstore.api.rest.restore import RestoreEndpoint
+from kvstore.api.rest.run_streams import RunStreamEndpoint
 from kvstore.api.rest.schedules import ScheduleEndpoint
 from kvstore.api.rest.snapshots import SnapshotEndpoint
 from kvstore.api.rest.standby import StandbyEndpoint
@@ -54,6 +55,7 @@ from kvstore.transport.peer_dialer import PLAINTEXT, PeerDialer
 _PATTERNS = {
     "{keyspace}/{key}": r"{keyspace:[^/]*}/{key:[\s\S]*}",  # a key may contain slashes and line breaks
     "workflows/{keyspace}/{id}": "workflows/{keyspace}/{id:[^/]+}",  # the default pattern excludes braces
+    "streams/{name}": "streams/{name:[^/]+}",
     "schedules/{keyspace}/{name}": "schedules/{keyspace}/{name:[^/]+}",
 }
 
@@ -106,8 +108,9 @@ def build_app(
         txn=TxnEndpoint(service, limits=limits, bodies=bodies),
         leases=LeaseEndpoint(service, limits=limits, bodies=bodies),
         snapshots=SnapshotEndpoint(service, limits=limits, bodies=bodies, time_ms=admin.archives.time_ms),
-        watch=WatchEndpoint(service, limits=limits, bodies=bodies, connections_max=connections_max),
+        watch=(watch := WatchEndpoint(service, limits=limits, bodies=bodies, connections_max=connections_max)),
         workflows=WorkflowEndpoint(service, ranges, limits=limits, bodies=bodies),
+        run_streams=RunStreamEndpoint(service, ranges, watch, limits=limits, bodies=bodies),
         schedules=ScheduleEndpoint(service, ranges, limits=limits, bodies=bodies),
         backup=BackupEndpoint(
             service, admin.backups, metrics=metrics, node_name=node_name, cluster_id=cluster_id, dialer=dialer

@@ -24,7 +24,14 @@ from kvstore.base.policy_document import DURATION_SECONDS_MAX
 from kvstore.meta.archives import LOCATION_CHARS_MAX
 from kvstore.operations.leases import LEASE_PAGE_MAX
 from kvstore.operations.snapshots import SNAPSHOT_TTL_MS, SNAPSHOT_TTL_MS_MAX, SNAPSHOT_TTL_MS_MIN
-from kvstore.runs.limits import ID_BYTES_MAX, LIST_RUNS_MAX, LIST_SCHEDULES_MAX, NAME_BYTES_MAX
+from kvstore.runs.limits import (
+    ID_BYTES_MAX,
+    LIST_RUNS_MAX,
+    LIST_SCHEDULES_MAX,
+    NAME_BYTES_MAX,
+    STREAM_PAGE_MAX,
+    STREAM_POSITION_MAX,
+)
 from kvstore.runs.records import STATUSES
 
 _ETAGS = r'^([*]|(W/)?"[^",]*"(, *(W/)?"[^",]*")*)$'
@@ -239,6 +246,12 @@ def _workflow_parameters() -> Json:
             "NAME=VALUE: only runs with this tag. Repeat the parameter to require several.",
         ),
         "publishedName": _path("name", {**text, "maxLength": NAME_BYTES_MAX}, "The value's name, percent-encoded."),
+        "streamName": _path("name", {**text, "maxLength": NAME_BYTES_MAX}, "The stream's name, percent-encoded."),
+        "streamAfter": _query(
+            "after", {"type": "integer", "minimum": 0, "maximum": STREAM_POSITION_MAX}, "Begin after this position."
+        ),
+        "streamLimit": _query("limit", {**_POSITIVE, "maximum": STREAM_PAGE_MAX}, "Maximum events per page."),
+        "streamEventId": _header("Last-Event-ID", "Like after, which it overrides.", pattern="^[0-9]{0,9}$"),
         "runLimit": _query("limit", {**_POSITIVE, "maximum": LIST_RUNS_MAX}, "Maximum runs per page."),
         "scheduleName": _path(
             "name", {**text, "maxLength": NAME_BYTES_MAX}, "Schedule name, percent-encoded, including its slashes."

@@ -25,6 +25,7 @@ from kvstore.api.rest.openapi_schemas import BACKUP, JSON, MSGPACK, RAW, Json, r
 from kvstore.api.rest.placement import PlacementEndpoint
 from kvstore.api.rest.ranges import RangeEndpoint
 from kvstore.api.rest.restore import RestoreEndpoint
+from kvstore.api.rest.run_streams import RunStreamEndpoint
 from kvstore.api.rest.schedules import ScheduleEndpoint
 from kvstore.api.rest.snapshots import SnapshotEndpoint
 from kvstore.api.rest.standby import StandbyEndpoint
@@ -59,6 +60,7 @@ class Endpoints:
     snapshots: SnapshotEndpoint
     watch: WatchEndpoint
     workflows: WorkflowEndpoint
+    run_streams: RunStreamEndpoint
     schedules: ScheduleEndpoint
     backup: BackupEndpoint
     restore: RestoreEndpoint
@@ -160,6 +162,9 @@ _NOT_MODIFIED = {"description": "The key's ETag matches If-None-Match.", "header
 _TTL_CHANGED = _ok("TtlDone", "The new TTL, and the key's unchanged revision.")
 _WATCHING = _media(
     "Events: put, delete, progress and error.", {"text/event-stream": {"schema": reference("WatchMessage")}}
+)
+_FOLLOWING = _media(
+    "Events: value, retry, end and error.", {"text/event-stream": {"schema": reference("StreamMessage")}}
 )
 _METRICS = {media: {"schema": {"type": "string"}} for media in ("text/plain", "application/openmetrics-text")}
 
@@ -280,6 +285,12 @@ _WORKFLOWS = (
     Route("GET /v1/workflows/{keyspace}/{id}/published/{name}", Need.GRANT, lambda api: api.workflows.published,
           "readPublished", "Read the value that a run last published under a name.",
           _ok("RunPublished"), _WRITE, "keyspace runId publishedName timeout"),
+    Route("GET /v1/workflows/{keyspace}/{id}/streams/{name}", Need.GRANT, lambda api: api.run_streams.page,
+          "readStream", "Read one page of the values that a run has emitted, without waiting for more.",
+          _ok("StreamPage"), _WRITE, "keyspace runId streamName streamAfter streamLimit timeout"),
+    Route("GET /v1/workflows/{keyspace}/{id}/streams/{name}/events", Need.GRANT, lambda api: api.run_streams.follow,
+          "followStream", "Follow a run's stream as server-sent events, until the run finishes or pauses.",
+          _FOLLOWING, _WRITE, "keyspace runId streamName streamAfter streamEventId timeout", streaming=True),
     Route("DELETE /v1/workflows/{keyspace}/{id}", Need.GRANT, lambda api: api.workflows.delete, "deleteRun",
           "Delete a finished run.",
           _ok("RunDeleted"), _WRITE, "keyspace runId runForce timeout"),

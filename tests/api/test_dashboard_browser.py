@@ -33,7 +33,7 @@ from kvstore.base.metrics import Metrics
 from kvstore.operations import Put
 from kvstore.storage.disk_watch import DiskWatch
 from kvstore.testing import LocalCluster
-from kvstore.workflows import Worker, Workflows, continue_as_new, publish, step, wait_signal, workflow
+from kvstore.workflows import Worker, Workflows, continue_as_new, current, emit, publish, step, wait_signal, workflow
 from tests.api.sample_cluster import SampleAdmin, SampleCluster, SampleRouter, busy
 from tests.api.sample_runs import invoice, order
 from tests.client.fake_guard import TOKEN, Guard
@@ -1020,5 +1020,35 @@ async def test_a_finished_run_is_forked(look: Looker) -> None:
             await says(page, "#run-result", "call 3")
             await says(page, "#run-facts a", "a/b")
         assert (calls, await page.locator("#run-entries .offset").first.text_content()) == (["a", "b", "b"], "+0 ms")
+        await page.close()
+    look.complaints = [text for text in look.complaints if "status of 401" not in text]
+
+
+@pytest.mark.slow
+async def test_a_runs_streams_are_followed_as_text(look: Looker) -> None:
+    @step(backoff=0.01)
+    def answer() -> None:
+        emit("<i>answer</i>", f"<b>try {current().attempt}</b>")
+        if current().attempt == 1:
+            raise ValueError
+
+    @workflow
+    async def chatting() -> None:
+        await answer()
+        await wait_signal("go")
+        for number in range(300):
+            await emit("numbers", number)
+
+    async with secured() as api, api.cluster.client(token=token_of("root")) as kv, Worker(kv, [chatting]) as worker:
+        await worker.runs.start(chatting, id="a/b")
+        page = await look.open(f"{api.cluster.endpoints[0]}/#/workflows?run=a%2Fb", size=PHONE)
+        page.set_default_timeout(POLL_PATIENCE_MS)
+        await log_in(page, token_of("root"))
+        await says(page, "#run-stream-events .value", "<b>try 2</b>")
+        await says(page, "#run-stream-events .discarded", "<b>try 1</b>")
+        await worker.runs.signal("a/b", "go")
+        await page.select_option("#run-stream-name", "numbers")
+        await says(page, "#run-stream-note", "200 of 300 events")
+        assert await page.locator("#run-stream-events li").last.text_content() == "299"
         await page.close()
     look.complaints = [text for text in look.complaints if "status of 401" not in text]

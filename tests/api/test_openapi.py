@@ -169,7 +169,7 @@ def pack(context: SerializationContext, value: Any) -> bytes:
 
 # Streaming endpoints are excluded. /v1/stream answers 101 and then leaves HTTP; test_stream_socket covers it.
 schema = schemathesis.openapi.from_dict(DOCUMENT, config=CONFIG).exclude(
-    path=["/v1/stream", "/v1/events", "/v1/watch/{keyspace}"]
+    path=["/v1/stream", "/v1/events", "/v1/watch/{keyspace}", "/v1/workflows/{keyspace}/{id}/streams/{name}/events"]
 )
 
 

@@ -9,7 +9,7 @@ import pytest
 
 from kvstore.client import SyncClient
 from kvstore.client.network.node_clock import NodeClock
-from kvstore.workflows import Worker, Workflows, publish, step, wait_signal, workflow
+from kvstore.workflows import RunFailed, Worker, Workflows, emit, publish, step, wait_signal, workflow
 from tests.cli.conftest import Kvctl
 
 CONTROLS = "\x1b[2J\x9b\u202e"
@@ -127,3 +127,36 @@ def test_a_run_is_forked(ctl: Kvctl) -> None:
         assert all(part in shown for part in ("forked from  source", "[1,3]", "POSITION"))
         ctl(*fork, "1", "--id", "source", exit_code=4)
         assert worker.runs.result(worker.runs.fork("again", from_step=2), timeout=30) == [1, 4]
+
+
+def test_a_stream_is_printed_and_read_with_a_blocking_client(ctl: Kvctl) -> None:
+    text = "\x1b[2J\x9b\n"
+
+    @step(retries=1, backoff=0.01)
+    def stutter() -> None:
+        emit("out", text)
+        raise ValueError(text)
+
+    @workflow
+    async def speaking(fails: bool) -> None:
+        await emit("out", {"n": 1})
+        if fails:
+            await stutter()
+
+    with SyncClient(ctl.endpoints) as kv, Worker(kv, [speaking]) as worker:
+        runs = Workflows(kv)
+        assert list(runs.stream(runs.start(speaking, False, id="spoken"), "out")) == [{"n": 1}]
+        with worker.runs.stream(runs.start(speaking, True, id="stuttered"), "out", after=1, type=str) as values:
+            assert [next(values), next(values.events()).kind, next(values)] == [text, "retry", text]
+            with pytest.raises(RunFailed):
+                next(values)
+        runs.start("unserved", id="silent")
+    assert ctl("workflows", "stream", "spoken", "out").stdout == '{"n":1}\n'
+    failed = ctl("workflows", "stream", "stuttered", "out", "--after", "1", exit_code=1)
+    assert [json.loads(line) for line in failed.stdout.splitlines()] == [text, text]
+    assert all(part in failed.stderr for part in ("from position 2", "--after 4"))
+    assert not {"\x1b", "\x9b"} & set(failed.stdout + failed.stderr)
+    assert ctl.json("workflows", "stream", "spoken", "out")["position"] == 1
+    assert "STREAM" in ctl("workflows", "show", "spoken").stdout
+    assert "nothing new" in ctl("workflows", "stream", "silent", "out", "--timeout", "1", exit_code=1).stderr
+    ctl("workflows", "stream", "missing", "out", exit_code=3)

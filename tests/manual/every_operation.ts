@@ -128,6 +128,12 @@ async function workflows() {
   await kv.GET("/v1/workflows/{keyspace}/{id}/published/{name}", { params: { path: { keyspace, id, name: "progress" } } });
   await kv.POST("/v1/workflows/{keyspace}/{id}/retry", run);
   await ok(kv.POST("/v1/workflows/{keyspace}/{id}/cancel", run));
+  const tokens = { params: { path: { keyspace, id, name: "tokens" }, query: { after: 0 } } }, follow = "/v1/workflows/{keyspace}/{id}/streams/{name}/events";
+  assert.deepEqual((await ok(kv.GET("/v1/workflows/{keyspace}/{id}/streams/{name}", tokens))).events, []);
+  const stream = await ok(kv.GET(follow, { ...tokens, parseAs: "stream" }));
+  for await (const { event, data } of stream!.pipeThrough(new TextDecoderStream()).pipeThrough(new EventSourceParserStream())) {
+    console.log(JSON.stringify({ method: "GET", path: follow, status: 200, media: "text/event-stream", event, body: JSON.parse(data) }));
+  }
   await kv.POST("/v1/workflows/{keyspace}/{id}/fork", { ...run, body: { from_step: "charge" } });
   await ok(kv.GET("/v1/workflows/{keyspace}/{id}", run));
   await ok(kv.DELETE("/v1/workflows/{keyspace}/{id}", { params: { ...run.params, query: { force: true } } }));

@@ -50,7 +50,7 @@ def check_responses(document, responses):
     every = {operation["operationId"] for item in document["paths"].values() for operation in item.values()}
     assert every - succeeded.keys() == NOT_JSON, "add new operations to every_operation.ts"
     assert {name for name in succeeded if not succeeded[name]} <= ONLY_REFUSED
-    assert {one["event"] for one in responses if "event" in one} == {"put", "delete", "progress", "error"}
+    assert {one["event"] for one in responses if "event" in one} == {"put", "delete", "progress", "error", "end"}
 
 
 def test_a_generated_typescript_client(tmp_path):

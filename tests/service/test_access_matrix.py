@@ -53,6 +53,7 @@ ALLOWED = {  # any other route is for admins
     "DELETE /v1/leases/{keyspace}/{id}": WRITERS | {"prefix"},
     **{f"{method} /v1/snapshots/{{keyspace}}": READERS for method in ("POST", "PUT", "DELETE")},
     **{f"GET /v1/workflows/{{keyspace}}{path}": READERS for path in ("", "/{id}", "/{id}/published/{name}")},
+    **{f"GET /v1/workflows/{{keyspace}}/{{id}}/streams/{{name}}{path}": READERS for path in ("", "/events")},
     "POST /v1/snapshots/{keyspace}/changed": READERS,
     "POST /v1/workflows/{keyspace}": WRITERS,
     **{f"POST /v1/workflows/{{keyspace}}/{{id}}/{action}": WRITERS for action in ("signal", "cancel", "retry", "fork")},

@@ -35,6 +35,7 @@ SCRIPTS = (
     "runs.js",
     "run_timeline.js",
     "run_actions.js",
+    "run_streams.js",
     "schedules.js",
     "page.js",
 )

@@ -115,6 +115,7 @@ function showRun(run) {
     setText(children[0], name);
     fill(children[1], JSON.stringify(value), () => [payloadBlock(value)]);
   });
+  showRunStream(run);
   if (!run) return;
   const state = `${identity} ${run.status} ${run.updated_at} ${run.cancel_requested} ${run.waiting_for} ${run.slot_holders}`;
   fill(byId("run-facts"), state, () => factList({

@@ -48,9 +48,9 @@ function runsPath() {
 /* Keeps the digits of integers that a JavaScript number would round. */
 const exactIntegers = (_, value, context) => (Number.isInteger(value) && !Number.isSafeInteger(value) && JSON.rawJSON ? JSON.rawJSON(context.source) : value);
 
-async function loadRuns(stopped) {
+async function loadRuns(stopped, path = runs.path) {
   try {
-    const response = await authorizedFetch(runs.path, { signal: AbortSignal.any([stopped, AbortSignal.timeout(RUNS_TIMEOUT_MS)]) });
+    const response = await authorizedFetch(path, { signal: AbortSignal.any([stopped, AbortSignal.timeout(RUNS_TIMEOUT_MS)]) });
     const body = JSON.parse(await response.text(), exactIntegers);
     if (response.ok) return { data: body, problem: null };
     const temporary = response.status >= 500 || body.retry !== "never";
@@ -64,6 +64,7 @@ async function pollRuns() {
   const { signal } = (runs.poll = new AbortController());
   while (!signal.aborted) {
     const started = performance.now(), outcome = await loadRuns(signal);
+    if (!signal.aborted && !outcome.problem) await loadRunStream(outcome.data, signal);
     if (signal.aborted) return;
     Object.assign(runs, outcome);
     changed();

@@ -20,7 +20,7 @@ from kvstore.base.errors import CODES, Retry
 RETRY = b"retry: 1000\n\n"  # a browser's reconnect delay in ms
 KEEPALIVE = b":\n\n"
 
-_STREAM_PATH = re.compile(r"/v1/(events|watch/[^/]+)")
+_STREAM_PATH = re.compile(r"/v1/(events|watch/[^/]+|workflows/.+/streams/.+/events)", re.DOTALL)
 _TOKEN = re.compile(r"[!-~]+")
 _encode = msgspec.json.Encoder().encode
 

@@ -17,7 +17,7 @@ from kvstore.base.site import SiteChange
 from kvstore.meta.archives import ArchiveReport, RestoredFrom
 from kvstore.meta.desired_state import FACTOR_PREFIX
 from kvstore.meta.settings import Thresholds
-from kvstore.runs.views import RunDetail, RunPage, ScheduleDetail, SchedulePage
+from kvstore.runs.views import RunDetail, RunPage, ScheduleDetail, SchedulePage, StreamEnd, StreamPage
 
 Json = dict[str, Any]
 
@@ -124,6 +124,11 @@ def _workflow_schemas() -> Json:
     flag = {"type": "boolean"}
     return {
         **_struct_schemas(StartRun, SignalRun, ForkRun, RunPage, RunDetail, PutSchedule, SchedulePage, ScheduleDetail),
+        **_struct_schemas(StreamPage, StreamEnd),
+        "StreamMessage": {
+            "anyOf": [reference(name) for name in ("StreamEvent", "StreamEnd", "Problem")],
+            "description": "The JSON in the `data` of one server-sent event: `value` or `retry`, `end`, or `error`.",
+        },
         "RunStarted": _object({"id": _TEXT, "created": flag}),
         "RunSignalled": _object({"id": _TEXT, "signal_id": _TEXT, "created": flag}),
         "RunCancelled": _object({"id": _TEXT, "cancel_requested": flag}),

@@ -50,6 +50,8 @@ _STOPPING = "this node is shutting down; resume the watch on another node"
 SHORT_TOKEN_BYTES = 8 * KIB  # at least the longest header value that the server accepts
 CHUNK_BYTES = 16 * KIB  # of small events, this much takes about one slice to encode
 
+Write = Callable[[bytes, int], Awaitable[None]]  # the data, and the other memory that is held until it is sent
+
 
 class WatchBody(msgspec.Struct, forbid_unknown_fields=True):
     resume: str | None = None
@@ -84,17 +86,36 @@ class WatchEndpoint:
             timeout_ms=timeout_of(request, query, self._limits),
         )
         with contextlib.closing(source):
-            if self._closed:
-                raise Unavailable(_STOPPING)
-            if not self._shares.allows(keyspace):
-                self._service.count_shed(keyspace, 1)
-                raise ShareExceeded("this node serves no more REST watches of the keyspace", retry_after_ms=5_000)
             encoder = WatchEncoder(source.token, previous=previous, progress=progress, all_ids=all_ids)
-            response = event_stream()
-            close_on_eof(request)
-            with contextlib.suppress(ConnectionError):  # the usual end of a watch
-                await self._until_shutdown(request, keyspace, response, source, encoder)
-            return response
+
+            async def relay(write: Write) -> bytes:
+                return encoder.closing(await _relay(write, source, encoder, partial(self._service.slices, keyspace)))
+
+            return await self.serve(
+                request, keyspace, relay, lambda error: None if encoder.is_inside_message else encoder.closing(error)
+            )
+
+    async def serve(
+        self,
+        request: web.Request,
+        keyspace: str,
+        relay: Callable[[Write], Awaitable[bytes]],
+        closing: Callable[[KVError], bytes | None],
+    ) -> web.StreamResponse:
+        """Respond with server-sent events, which count as one of the keyspace's watches. Run streams use this too.
+
+        `relay` writes them, and returns the last message. At shutdown, `closing` gives that, if one may be sent.
+        """
+        if self._closed:
+            raise Unavailable(_STOPPING)
+        if not self._shares.allows(keyspace):
+            self._service.count_shed(keyspace, 1)
+            raise ShareExceeded("this node serves no more REST watches of the keyspace", retry_after_ms=5_000)
+        response = event_stream()
+        close_on_eof(request)
+        with contextlib.suppress(ConnectionError):  # the usual end of a watch
+            await self._until_shutdown(request, keyspace, response, relay, closing)
+        return response
 
     async def close(self, _: web.Application) -> None:
         if not self._closed:
@@ -117,8 +138,8 @@ class WatchEndpoint:
         request: web.Request,
         keyspace: str,
         response: web.StreamResponse,
-        source: EventSource,
-        encoder: WatchEncoder,
+        relay: Callable[[Write], Awaitable[bytes]],
+        closing: Callable[[KVError], bytes | None],
     ) -> None:
         scope = asyncio.timeout(None)
         self._streams[scope] = None
@@ -126,16 +147,14 @@ class WatchEndpoint:
         try:
             async with scope:
                 await response.prepare(request)
-                write = partial(push, request, response, keyspace)
-                error = await _relay(write, source, encoder, partial(self._service.slices, keyspace))
-                await response.write_eof(encoder.closing(error))
+                await response.write_eof(await relay(partial(push, request, response, keyspace)))
         except TimeoutError:
             transport = request.transport
             is_idle = transport is not None and not transport.is_closing() and not transport.get_write_buffer_size()
-            if is_idle and not encoder.is_inside_message:
+            if is_idle and (last := closing(Unavailable(_STOPPING))) is not None:
                 with contextlib.suppress(TimeoutError):
                     async with asyncio.timeout(0):  # only if it needs no waiting
-                        return await response.write_eof(encoder.closing(Unavailable(_STOPPING)))
+                        return await response.write_eof(last)
             if transport is not None:
                 reset(transport)
         finally:
@@ -145,7 +164,7 @@ class WatchEndpoint:
 
 
 async def _relay(
-    write: Callable[[bytes, int], Awaitable[None]],
+    write: Write,
     source: EventSource,
     encoder: WatchEncoder,
     pace: Callable[[], Slices],

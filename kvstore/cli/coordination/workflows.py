@@ -9,10 +9,11 @@ from typing import TYPE_CHECKING, Any
 import click
 
 from kvstore.base.errors import KVError
+from kvstore.base.text import visible
 from kvstore.cli.coordination.workflows_bulk import Action, Selection, change_runs
 from kvstore.cli.coordination.workflows_schedules import schedules
 from kvstore.cli.coordination.workflows_shared import connect, parse_json, print_outcome, tag_option, warn_unserved
-from kvstore.cli.coordination.workflows_text import print_run, print_runs
+from kvstore.cli.coordination.workflows_text import print_event, print_run, print_runs
 from kvstore.cli.durations import parse_delay
 from kvstore.cli.records import print_value
 from kvstore.cli.render import note, print_json
@@ -123,6 +124,32 @@ async def show(target: Target, run_id: str, waits: bool) -> None:
         print_run(run)
     if waits and run.status != "completed":
         raise CommandFailed("NOT_COMPLETED", f"the status of run {run_id!r} is {run.status}")
+
+
+@workflows.command()
+@id_argument
+@click.argument("name")
+@click.option("--after", type=click.IntRange(min=0), default=0, metavar="POSITION", help="Resume after this event.")
+@kvctl_command
+async def stream(target: Target, run_id: str, name: str, after: int) -> None:
+    """Print the values that a run emits under NAME, as a line of JSON each, until it finishes or pauses.
+
+    With --json, each line is an event with its position, and a step's retry is one too. --timeout, if given, limits
+    each wait. Exits with 3 if the run does not exist, and with 1 unless it completed.
+    """
+    from kvstore.workflows.errors import RunError
+    from kvstore.workflows.streams import RunStream
+
+    async with connect(target) as (client, _):
+        await store.require(client, run_id)
+        await _warn_without_worker(target, client, run_id, waits=True)
+        async with RunStream(client, run_id, name, after, target.timeout, views.value_of) as values:
+            try:
+                async for event in values.events():
+                    print_event(event, as_json=target.json)
+            except (RunError, TimeoutError) as error:
+                problem = f"{error} (resume with --after {values.position})"
+                raise CommandFailed("NOT_COMPLETED", visible(problem)) from None
 
 
 @workflows.command()

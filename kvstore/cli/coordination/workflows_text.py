@@ -59,6 +59,9 @@ def print_run(run: views.RunDetail) -> None:
     if run.published:
         click.echo()
         print_table(("PUBLISHED", "VALUE"), [(visible(name), _cell(_json(one))) for name, one in run.published.items()])
+    if run.streams:
+        click.echo()
+        print_table(("STREAM", ">EVENTS"), [(visible(name), length) for name, length in run.streams.items()])
     if run.timeline:
         click.echo()
         headings = ("KIND", "NAME", "STATUS", "STARTED", ">DURATION", ">ATTEMPTS", "POSITION", "DETAIL")
@@ -82,6 +85,16 @@ def print_run(run: views.RunDetail) -> None:
         click.echo("\n" + "\n".join(map(visible, run.error.traceback.rstrip().split("\n"))))
     if run.truncated:
         warn("some entries are not shown, because the run is very large or damaged")
+
+
+def print_event(event: views.StreamEvent, *, as_json: bool) -> None:
+    """One line, also on a terminal."""
+    if as_json:
+        click.echo(_json(event))
+    elif event.kind == "value":
+        click.echo(_json(event.value))
+    else:
+        warn(f"step {event.step} begins again, which replaces its values from position {event.since} on")
 
 
 def print_schedules(schedules: list[views.ScheduleInfo]) -> None:
