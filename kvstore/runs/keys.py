@@ -198,12 +198,9 @@ class RunKeys:
         self._id = escape(run_id)
         self.partition = zlib.crc32(self._id) % PARTITIONS
         self.prefix = prefix = b"%s%02d/run/{%s}/" % (ROOT, self.partition, self._id)
-        self.streams = prefix + b"emitted/"
         self.heartbeats = prefix + b"heartbeat/"
         self.inbox = prefix + b"inbox/"
         self.cancel = self.inbox + b"cancel"
-        self.children = self.inbox + b"child/"
-        self.sent_signals = self.inbox + b"signal/"
         self.input = prefix + b"input"
         self.journal = prefix + b"journal/"
         self.leftovers = prefix + b"leftovers"
@@ -211,11 +208,36 @@ class RunKeys:
         self.publications = prefix + b"published/"
         self.record = prefix + b"record"
         self.result = prefix + b"result"
-        self.seen = prefix + b"seen"
-        self.signals = prefix + b"signals"
-        self.slot = prefix + b"slot"
         self.wake = prefix + b"wake"
-        self.chunks = prefix + b"written/"
+
+    # Most operations need none of these, and each makes a RunKeys.
+    @property
+    def streams(self) -> bytes:
+        return self.prefix + b"emitted/"
+
+    @property
+    def children(self) -> bytes:
+        return self.inbox + b"child/"
+
+    @property
+    def sent_signals(self) -> bytes:
+        return self.inbox + b"signal/"
+
+    @property
+    def seen(self) -> bytes:
+        return self.prefix + b"seen"
+
+    @property
+    def signals(self) -> bytes:
+        return self.prefix + b"signals"
+
+    @property
+    def slot(self) -> bytes:
+        return self.prefix + b"slot"
+
+    @property
+    def chunks(self) -> bytes:
+        return self.prefix + b"written/"
 
     def entry(self, position: str) -> bytes:
         return self.journal + escape(position, "journal position", POSITION_BYTES_MAX)
