@@ -12,7 +12,7 @@ from functools import cache, partial
 
 import msgspec
 from aiohttp import web
-from aiohttp.typedefs import Handler
+from aiohttp.typedefs import Handler, Middleware
 
 from kvstore.api.access import AccessControl
 from kvstore.api.dashboard.events import EventsEndpoint
@@ -93,10 +93,7 @@ def build_app(
     )  # fmt: skip
     access = None if authenticator is None else AccessControl(authenticator, service)
     around = edge(metrics=metrics, fatal=fatal, in_flight=in_flight, guard=guard, access=access, now=now)
-    app = web.Application(middlewares=(around,), client_max_size=limits.request_bytes_max)
-    app.on_response_prepare.append(guard.add_headers)
-    if authenticator is not None:
-        app[AUTHENTICATOR] = authenticator
+    app = _application(around, limits, guard, authenticator)
     app[STREAMS], app[IN_FLIGHT] = streams, in_flight
     fast_path = DataPath(
         service, authenticator, limits=limits, metrics=metrics, in_flight=in_flight, fatal=fatal, guard=guard, now=now
@@ -130,6 +127,16 @@ def build_app(
     )
     app.on_shutdown.extend((endpoints.events.close, endpoints.backup.close, endpoints.watch.close))
     _add_routes(app.router, endpoints, limits, extra_routes)
+    return app
+
+
+def _application(
+    around: Middleware, limits: Limits, guard: BrowserGuard, authenticator: Authenticator | None
+) -> web.Application:
+    app = web.Application(middlewares=(around,), client_max_size=limits.request_bytes_max)
+    app.on_response_prepare.append(guard.add_headers)
+    if authenticator is not None:
+        app[AUTHENTICATOR] = authenticator
     return app
 
 

@@ -1044,7 +1044,7 @@ async def test_a_runs_streams_are_followed_as_text(look: Looker) -> None:
         page = await look.open(f"{api.cluster.endpoints[0]}/#/workflows?run=a%2Fb", size=PHONE)
         page.set_default_timeout(POLL_PATIENCE_MS)
         await log_in(page, token_of("root"))
-        await says(page, "#run-stream-events .value", "<b>try 2</b>")
+        await says(page, "#run-stream-events .emitted", "<b>try 2</b>")
         await says(page, "#run-stream-events .discarded", "<b>try 1</b>")
         await worker.runs.signal("a/b", "go")
         await page.select_option("#run-stream-name", "numbers")
