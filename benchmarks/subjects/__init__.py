@@ -31,6 +31,7 @@ from benchmarks.subjects import (
     snapshots,
     soak,
     standby,
+    streams,
     throughput,
     transactions,
     watches,
@@ -67,6 +68,7 @@ SUBJECTS = {
     "transactions": Subject(transactions.measure, 70, "commits, locks and leases", uses_etcd=True),
     # uvloop cannot start PostgreSQL as another user.
     "workflows": Subject(workflows.measure, 110, "beside Temporal and DBOS", new_loop=asyncio.new_event_loop),
+    "streams": Subject(streams.measure, 45, "from a step's emit to its reader, beside a put"),
     "limits": Subject(limits.measure, 230, "100,000 workflow runs that wait for a limit"),
     "changes": Subject(changes.measure, 95, "failover, split, join, drain and loss", uses_etcd=True),
     "elections": Subject(elections.measure, 180, "under overload and with distant nodes, beside release 0.4.0"),
