@@ -60,6 +60,7 @@ nav:
       - workflows.md
       - workflows-schedules.md
       - workflows-forks.md
+      - workflows-streams.md
       - workflows-sql.md
       - workflows-reference.md
       - workers.md

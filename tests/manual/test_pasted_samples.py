@@ -32,6 +32,7 @@ GUIDES = (
     "workflows.md",
     "workflows-schedules.md",
     "workflows-forks.md",
+    "workflows-streams.md",
     "workflows-sql.md",
     "workers.md",
     "queues.md",
