@@ -134,8 +134,8 @@ async def show(target: Target, run_id: str, waits: bool) -> None:
 async def stream(target: Target, run_id: str, name: str, after: int) -> None:
     """Print the values that a run emits under NAME, as a line of JSON each, until it finishes or pauses.
 
-    With --json, each line is an event with its position, and a step's retry is one too. --timeout, if given, limits
-    each wait. Exits with 3 if the run does not exist, and with 1 unless it completed.
+    With --output json, each line is an event with its position, and a step's retry is one too. --timeout, if given,
+    limits each wait. Exits with 3 if the run does not exist, and with 1 unless it completed.
     """
     from kvstore.workflows.errors import RunError
     from kvstore.workflows.streams import RunStream
