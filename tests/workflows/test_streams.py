@@ -8,6 +8,7 @@ from unittest import mock
 
 import pytest
 
+from jepsen import simulate
 from kvstore.client import Compacted, Invalid, Watch
 from kvstore.runs import store, streams, transitions
 from kvstore.runs.keys import RunKeys
@@ -38,7 +39,7 @@ from kvstore.workflows import (
 from kvstore.workflows.engine import emissions, journal, replay
 from tests.workflows.payloads import Xor
 from tests.workflows.quotas import fill
-from tests.workflows.simulated import reach, simulated
+from tests.workflows.simulated import reach, serve, simulated
 
 broken: set[str] = set()
 
@@ -445,3 +446,28 @@ def test_a_unit_test_sees_what_a_step_emits():
     assert record.emitted == {"out": ["a", "b"]}
     with pytest.raises(RuntimeError, match="emit"):
         emit("out", 1)
+
+
+@pytest.mark.slow
+def test_a_live_reader_sees_the_settled_stream_under_faults():
+    @workflow
+    async def counting():
+        for number in range(8):
+            await emit("out", number)
+            await say(f"{number}a", f"{number}b", pause=0.7)
+            await sleep(0.5)
+
+    async def main(cluster):
+        async with cluster.client(timeout=300) as kv:
+            runs = Workflows(kv)
+            run_id = await runs.start(counting, id="counting")
+            workers = [asyncio.create_task(serve(cluster, counting)) for _ in range(2)]
+            try:
+                values = await settled(runs, run_id)
+            finally:
+                for worker in workers:
+                    worker.cancel()
+                await asyncio.wait(workers)
+        assert values == [value for number in range(8) for value in (number, f"{number}a", f"{number}b")]
+
+    simulate(main, seeds=5)
