@@ -12,7 +12,7 @@ from functools import cache, partial
 
 import msgspec
 from aiohttp import web
-from aiohttp.typedefs import Handler
+from aiohttp.typedefs import Handler, Middleware
 
 from kvstore.api.access import AccessControl
 from kvstore.api.dashboard.events import EventsEndpoint
@@ -34,6 +34,7 @@ from kvstore.api.rest.leases import LeaseEndpoint
 from kvstore.api.rest.placement import PlacementEndpoint
 from kvstore.api.rest.ranges import RangeEndpoint
 from kvstore.api.rest.restore import RestoreEndpoint
+from kvstore.api.rest.run_streams import RunStreamEndpoint
 from kvstore.api.rest.schedules import ScheduleEndpoint
 from kvstore.api.rest.snapshots import SnapshotEndpoint
 from kvstore.api.rest.standby import StandbyEndpoint
@@ -54,6 +55,7 @@ from kvstore.transport.peer_dialer import PLAINTEXT, PeerDialer
 _PATTERNS = {
     "{keyspace}/{key}": r"{keyspace:[^/]*}/{key:[\s\S]*}",  # a key may contain slashes and line breaks
     "workflows/{keyspace}/{id}": "workflows/{keyspace}/{id:[^/]+}",  # the default pattern excludes braces
+    "streams/{name}": "streams/{name:[^/]+}",
     "schedules/{keyspace}/{name}": "schedules/{keyspace}/{name:[^/]+}",
 }
 
@@ -91,10 +93,7 @@ def build_app(
     )  # fmt: skip
     access = None if authenticator is None else AccessControl(authenticator, service)
     around = edge(metrics=metrics, fatal=fatal, in_flight=in_flight, guard=guard, access=access, now=now)
-    app = web.Application(middlewares=(around,), client_max_size=limits.request_bytes_max)
-    app.on_response_prepare.append(guard.add_headers)
-    if authenticator is not None:
-        app[AUTHENTICATOR] = authenticator
+    app = _application(around, limits, guard, authenticator)
     app[STREAMS], app[IN_FLIGHT] = streams, in_flight
     fast_path = DataPath(
         service, authenticator, limits=limits, metrics=metrics, in_flight=in_flight, fatal=fatal, guard=guard, now=now
@@ -106,8 +105,9 @@ def build_app(
         txn=TxnEndpoint(service, limits=limits, bodies=bodies),
         leases=LeaseEndpoint(service, limits=limits, bodies=bodies),
         snapshots=SnapshotEndpoint(service, limits=limits, bodies=bodies, time_ms=admin.archives.time_ms),
-        watch=WatchEndpoint(service, limits=limits, bodies=bodies, connections_max=connections_max),
+        watch=(watch := WatchEndpoint(service, limits=limits, bodies=bodies, connections_max=connections_max)),
         workflows=WorkflowEndpoint(service, ranges, limits=limits, bodies=bodies),
+        run_streams=RunStreamEndpoint(service, ranges, watch, limits=limits, bodies=bodies),
         schedules=ScheduleEndpoint(service, ranges, limits=limits, bodies=bodies),
         backup=BackupEndpoint(
             service, admin.backups, metrics=metrics, node_name=node_name, cluster_id=cluster_id, dialer=dialer
@@ -127,6 +127,16 @@ def build_app(
     )
     app.on_shutdown.extend((endpoints.events.close, endpoints.backup.close, endpoints.watch.close))
     _add_routes(app.router, endpoints, limits, extra_routes)
+    return app
+
+
+def _application(
+    around: Middleware, limits: Limits, guard: BrowserGuard, authenticator: Authenticator | None
+) -> web.Application:
+    app = web.Application(middlewares=(around,), client_max_size=limits.request_bytes_max)
+    app.on_response_prepare.append(guard.add_headers)
+    if authenticator is not None:
+        app[AUTHENTICATOR] = authenticator
     return app
 
 

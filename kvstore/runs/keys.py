@@ -1,5 +1,6 @@
 """The keys of workflow runs. PP is a partition, and TIME has 14 digits.
 
+workflows/PP/run/{ID}/emitted/N     StreamHead, of the stream N
 workflows/PP/run/{ID}/heartbeat/POS Heartbeat, until the step completes
 workflows/PP/run/{ID}/inbox/...     Message: `cancel`, `signal/ID` or `child/POSITION`
 workflows/PP/run/{ID}/input         payload: the list of arguments
@@ -12,6 +13,7 @@ workflows/PP/run/{ID}/result        payload
 workflows/PP/run/{ID}/seen          the last signals that earlier generations read
 workflows/PP/run/{ID}/signals       empty; its version counts signals
 workflows/PP/run/{ID}/wake          empty; its version counts messages
+workflows/PP/run/{ID}/written/N/P   Chunk of the stream N, up to position P. Last, so that other reads can end before it
 workflows/PP/due/NAME/V/TIME/ID     a copy of the Run, claimable from TIME on; V is its version or `any`
 workflows/PP/first/NAME/V/RANK/ID   the same for a run with a priority, once it is due; RANK is 7 digits and a TIME
 workflows/PP/future/TIME/ID         the same for a run with a priority, until it is due
@@ -199,8 +201,6 @@ class RunKeys:
         self.heartbeats = prefix + b"heartbeat/"
         self.inbox = prefix + b"inbox/"
         self.cancel = self.inbox + b"cancel"
-        self.children = self.inbox + b"child/"
-        self.sent_signals = self.inbox + b"signal/"
         self.input = prefix + b"input"
         self.journal = prefix + b"journal/"
         self.leftovers = prefix + b"leftovers"
@@ -208,10 +208,36 @@ class RunKeys:
         self.publications = prefix + b"published/"
         self.record = prefix + b"record"
         self.result = prefix + b"result"
-        self.seen = prefix + b"seen"
-        self.signals = prefix + b"signals"
-        self.slot = prefix + b"slot"
         self.wake = prefix + b"wake"
+
+    # Most operations need none of these, and each makes a RunKeys.
+    @property
+    def streams(self) -> bytes:
+        return self.prefix + b"emitted/"
+
+    @property
+    def children(self) -> bytes:
+        return self.inbox + b"child/"
+
+    @property
+    def sent_signals(self) -> bytes:
+        return self.inbox + b"signal/"
+
+    @property
+    def seen(self) -> bytes:
+        return self.prefix + b"seen"
+
+    @property
+    def signals(self) -> bytes:
+        return self.prefix + b"signals"
+
+    @property
+    def slot(self) -> bytes:
+        return self.prefix + b"slot"
+
+    @property
+    def chunks(self) -> bytes:
+        return self.prefix + b"written/"
 
     def entry(self, position: str) -> bytes:
         return self.journal + escape(position, "journal position", POSITION_BYTES_MAX)
@@ -230,6 +256,15 @@ class RunKeys:
 
     def published(self, name: str) -> bytes:
         return self.publications + escape_name(name, "published value's name")
+
+    def stream(self, name: str) -> bytes:
+        return self.streams + escape_name(name, "stream name")
+
+    def chunks_of(self, name: str) -> bytes:
+        return self.chunks + escape_name(name, "stream name") + b"/"
+
+    def chunk(self, name: str, last: int) -> bytes:
+        return self.chunks_of(name) + b"%010d" % last
 
     def ranked(self, name: str, version: int | None, priority: int, time: int) -> bytes:
         return due_prefix(self.partition, name, version, ranked=True) + rank(priority) + stamp(time) + b"/" + self._id
