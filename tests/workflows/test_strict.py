@@ -474,3 +474,28 @@ async def test_a_run_of_0_3_keeps_its_rules(driver):
 def test_strict_is_a_boolean():
     with pytest.raises(TypeError, match="strict must be True or False"):
         calling(int, strict="no")
+
+
+@driven
+async def test_a_run_that_a_breach_has_paused_compensates_when_it_is_cancelled(driver):
+    effects = []
+
+    @step
+    async def charge() -> dict:
+        return {"id": "c1", "price": PRICE}
+
+    @step
+    async def do(what: str) -> None:
+        effects.append(what)
+
+    @workflow(strict=True)
+    async def order() -> None:
+        compensate(do, "release")
+        compensate(do, f"refund {(await charge())['id']}")
+        await do("ship")
+
+    run_id = await driver.start(order)
+    assert (await driver.execute(run_id, order)).status == "paused"
+    await driver.cancel(run_id)
+    record = await driver.execute(run_id, order)
+    assert (record.status, record.error, effects) == ("cancelled", None, ["refund c1", "release"])

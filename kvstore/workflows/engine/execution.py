@@ -535,7 +535,11 @@ class Execution:
                     await self._cancel_child(entry.ref)
             failure = replace(failure, message=f"compensations were skipped, because {failure.message}")
             return await self._finish(Outcome("cancelled", error=failure), error)
-        await self._leave(transitions.pause(self._run, journal.now(), failure), "paused", failure, error)
+        run = self._run
+        refused = hasattr(self, "_replay") and error is self._replay.problem  # so no step's outcome was dropped
+        if refused and not (run.after_interruption or self._running or self._stopping):
+            run = replace(run, clean_claim=run.claims)  # or the next step would run even after a cancellation
+        await self._leave(transitions.pause(run, journal.now(), failure), "paused", failure, error)
         return Result.PAUSED
 
     async def _leave(
