@@ -147,7 +147,7 @@ class _Checker:
         """A worker may write between two pages of the journal, so a finding counts once a second read agrees."""
         keys, finding, seen = RunKeys(run.id), None, 0
         for _ in range(READS_MAX):
-            items = [item async for item in store.scan(self._kv, keys.prefix, start=keys.input)]
+            items = [item async for item in store.scan(self._kv, keys.prefix, start=keys.input, end=keys.chunks)]
             previous, seen = seen, max((item.mod_revision for item in items), default=0)
             if seen == previous:
                 break

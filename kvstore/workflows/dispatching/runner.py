@@ -17,7 +17,7 @@ from kvstore.client import Client, Found, Get, Invalid, Item, KVError, Lease, Pa
 from kvstore.recipes.retrier import RETRY_SECONDS_MAX, Retrier
 from kvstore.runs import control, transitions
 from kvstore.runs.errors import UnreadableRecord
-from kvstore.runs.keys import RunKeys, prefix_end
+from kvstore.runs.keys import RunKeys
 from kvstore.runs.records import Failure, Run
 from kvstore.workflows import logs, tracing
 from kvstore.workflows.definitions import Catalog, served
@@ -104,7 +104,7 @@ class Runner:
         arguments = None if old.claims else await self._kv.get(keys.input)
         reads: list[Get | Scan] = [Get(0, keys.wake), Get(0, keys.owner)]
         if arguments is None:
-            reads = [Scan(0, keys.prefix, prefix_end(keys.prefix), bytes_max=CLAIM_BYTES_MAX)]
+            reads = [Scan(0, keys.prefix, keys.chunks, bytes_max=CLAIM_BYTES_MAX)]
         with self._claiming(run) as claim:
             done = await self._kv.txn(plan.conditions, [*plan.then, *reads], [Get(0, keys.record)])
             self._after_claim(run)
