@@ -171,7 +171,7 @@ class Emitted(Record, frozen=True, array_like=True):
     value: bytes | None  # a payload. None in a mark
     step: str = ""  # the step's position in the journal. Empty for workflow code
     attempt: int = 0
-    since: int = 0  # in a mark: the position of the first value of the step's previous attempt
+    since: int = 0  # in a mark: the position from which the step's earlier values no longer count
 
 
 class Chunk(Record, frozen=True):
@@ -192,6 +192,7 @@ class StreamHead(Record, frozen=True):
 class Heartbeat(Record, frozen=True):
     call: str  # the step's idempotency key, since another call may get its position after a retry
     details: bytes  # a payload
+    streams: dict[str, int] = {}  # by name: the position from which the step's values follow these details
 
 
 class Owner(Record, frozen=True):

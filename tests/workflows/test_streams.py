@@ -145,6 +145,47 @@ async def test_a_crash_after_any_write_loses_and_repeats_nothing(cluster, kv, ru
     assert len(lost) > 6
 
 
+@pytest.mark.parametrize("crash_at", [None, *range(1, 16)])
+def test_a_step_that_resumes_from_a_heartbeat_keeps_the_values_before_it(crash_at):
+    original, writes, begun = journal.Journal.write, [], []
+
+    @step(backoff=0.1)
+    async def export():
+        begun.append(first := current().heartbeat_details or 0)
+        current().heartbeat(first)
+        for row in range(first, 8):
+            await emit("out", row)
+            if (row, current().attempt) in ((3, 1), (5, 2)):
+                raise ConnectionError
+            current().heartbeat(row + 1)
+            await asyncio.sleep(0.4 * (row % 2))
+
+    @workflow
+    async def report():
+        await asyncio.gather(export(), say("x", pause=0))
+
+    async def main(cluster, kv, runs):
+        async def write_and_lose(self, plan):
+            writes.append(await original(self, plan))
+            if len(writes) != crash_at:
+                return writes[-1]
+            await kv.txn(*transitions.release(self.run, self.now()))
+            raise journal.Lost
+
+        with (
+            mock.patch.object(journal.Journal, "write", write_and_lose),
+            mock.patch.object(journal, "BATCH_ENTRIES_MAX", 1),
+        ):
+            async with Worker(kv, [report]):
+                values = await settled(runs, await runs.start(report))
+        assert [value for value in values if value != "x"] == list(range(8))
+        assert values.count("x") == 1
+
+    simulated(main)()
+    assert len(writes) >= (crash_at or 0)
+    assert begun[-2:] == [3, 5] or (crash_at and begun[-1] >= 5)
+
+
 @simulated
 async def test_the_attempt_of_a_former_owner_is_fenced_and_marked(cluster, kv, runs):
     @workflow

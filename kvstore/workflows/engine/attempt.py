@@ -80,7 +80,7 @@ class Attempt:
         self._kept = last if last and last.status == "waiting" and last.value is not None else None  # see `_keep`
         run = journal.run
         key = digest(run, call.position, call.name)
-        self._progress = AttemptProgress(journal, call.position, key, lambda: stopping() or call.future.done())
+        self._progress = AttemptProgress(journal, call.position, key, stopping, call.future)
         self._context = RunContext(
             run.id,
             run.name,
@@ -196,7 +196,8 @@ class Attempt:
 
     async def _run(self) -> Entry | None:
         if (emissions := self._journal.emissions).used:
-            emissions.begin(self._entry.position, self._entry.attempts, self._journal.publications.wake)
+            entry, wake = self._entry, self._journal.publications.wake
+            emissions.begin(entry.position, entry.attempts, self._progress.earlier(), wake)
         try:
             return await self._invoke(self._step.timeout)
         except (Lost, CodecError):

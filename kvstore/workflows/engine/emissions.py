@@ -5,6 +5,8 @@ Invariant: a chunk commits together with its stream's head, which has the mark o
            replay adds exactly the values beyond that mark.
 Invariant: the head also lists the steps that have values in the stream and have not completed. So a step's next attempt
            is marked on any worker, and before its first value.
+Invariant: a step's heartbeat is queued behind the values that preceded it, and records where they end. An attempt that
+           resumes from it does not emit them again, so its mark leaves them valid.
 Invariant: once an attempt has ended, none of its values is accepted. The lock orders that check with the next attempt.
 """
 
@@ -28,7 +30,7 @@ from kvstore.runs.limits import (
     STREAMS_MAX,
     TRANSACTION_EMITTED_BYTES_MAX,
 )
-from kvstore.runs.records import Chunk, Emitted, Entry, StreamHead, encode
+from kvstore.runs.records import Chunk, Emitted, Entry, Heartbeat, StreamHead, encode
 from kvstore.runs.transitions import Transition
 from kvstore.workflows.engine.scheduler import CannotContinue
 from kvstore.workflows.errors import StreamFull
@@ -48,6 +50,7 @@ class Addition(NamedTuple):
     name: str
     event: Emitted
     mark: Mark | None = None
+    resumed: Heartbeat | None = None  # by that attempt
 
 
 def size_of(value: bytes | None) -> int:
@@ -55,17 +58,21 @@ def size_of(value: bytes | None) -> int:
 
 
 class Emissions:
-    def __init__(self, generation: int, keys: RunKeys, entries: Mapping[str, Entry]) -> None:
+    def __init__(
+        self, generation: int, keys: RunKeys, entries: Mapping[str, Entry], heartbeats: dict[bytes, bytes]
+    ) -> None:
         self.used = False  # until then, no other method needs to be called
         self._generation = generation
         self._keys = keys
         self._entries = entries
+        self._heartbeats = heartbeats
         self._heads: dict[str, StreamHead] = {}  # including the queued writes
         self._lock = threading.Lock()  # for the rest, which steps use on any thread
         self._names: set[str] = set()
         self._bytes = 0  # stored, queued and offered
         self._offered: list[Addition] = []
         self._backlog = 0  # the bytes of those
+        self._beats: dict[str, tuple[int, Heartbeat]] = {}  # each step's latest, and how many of those precede it
         self._waiting: list[Future[None]] = []
         self._closed = False
 
@@ -86,10 +93,10 @@ class Emissions:
         self._take()
 
     # -- steps
-    def begin(self, step: str, attempt: int, wake: Callable[[], object]) -> None:
+    def begin(self, step: str, attempt: int, resumed: Heartbeat | None, wake: Callable[[], object]) -> None:
         with self._lock:
             if self._offered or any(step in head.steps for head in self._heads.values()):
-                self._offered.append(Addition("", Emitted(None, step, attempt)))
+                self._offered.append(Addition("", Emitted(None, step, attempt), resumed=resumed))
                 wake()
 
     def offer(
@@ -111,17 +118,34 @@ class Emissions:
             self._waiting.append(room := Future[None]())
             return room
 
-    def from_steps(self) -> list[Transition]:
-        return self._append(self._take()) if self._offered else []
-
-    def _take(self) -> list[Addition]:
+    def offer_heartbeat(self, step: str, heartbeat: Heartbeat, wanted: Callable[[], bool]) -> None:
+        """Take it, on any thread, for the run's next write."""
         with self._lock:
-            offered, waiting = self._offered, self._waiting
-            self._offered, self._waiting, self._backlog = [], [], 0
+            if not self._closed and wanted():
+                self._beats.pop(step, None)  # keeps them in order
+                self._beats[step] = len(self._offered), heartbeat
+
+    def from_steps(self) -> list[Transition]:
+        if not (self._offered or self._beats):
+            return []
+        offered, beats = self._take()
+        plans, start = [], 0
+        for step, (end, heartbeat) in beats.items():
+            plans += self._append(offered[start:end])
+            streams = {name: head.length + 1 for name, head in self._heads.items() if step in head.steps}
+            key, start = self._keys.heartbeat(step), end
+            self._heartbeats[key] = encode(replace(heartbeat, streams=streams))
+            plans.append(Transition([], [Put(0, key, self._heartbeats[key])]))
+        return plans + self._append(offered[start:])
+
+    def _take(self) -> tuple[list[Addition], dict[str, tuple[int, Heartbeat]]]:
+        with self._lock:
+            offered, beats, waiting = self._offered, self._beats, self._waiting
+            self._offered, self._beats, self._waiting, self._backlog = [], {}, [], 0
         for room in waiting:
             if room.set_running_or_notify_cancel():
                 room.set_result(None)
-        return offered
+        return offered, beats
 
     def _admit(self, name: str, size: int) -> None:
         if self._bytes + size > STREAM_BYTES_MAX:
@@ -182,23 +206,23 @@ class Emissions:
                 by_name.setdefault(name, []).append(one)
         for name, own in by_name.items():
             for part in _parts(own):
-                head, chunk = self._extended(heads.get(name, _EMPTY), part)
+                head, chunk = self._extended(name, heads.get(name, _EMPTY), part)
                 if chunk.events:
                     heads[name], key = head, self._keys.chunk(name, head.length)
                     writes.append((Put(0, key, encode(chunk)), Put(0, self._keys.stream(name), encode(head))))
         return heads, writes
 
-    def _extended(self, head: StreamHead, additions: list[Addition]) -> tuple[StreamHead, Chunk]:
+    def _extended(self, name: str, head: StreamHead, additions: list[Addition]) -> tuple[StreamHead, Chunk]:
         events: list[Emitted] = []
         steps, mark, size = dict(head.steps), head.mark, head.size
-        for _, event, marked in additions:
+        for _, event, marked, resumed in additions:
             if event.value is not None:
                 events.append(event)
                 mark, size = marked or mark, size + size_of(event.value)
                 if event.step:
                     steps.setdefault(event.step, head.length + len(events))
             elif since := steps.pop(event.step, 0):
-                events.append(replace(event, since=since))
+                events.append(replace(event, since=max(since, resumed.streams.get(name, 0) if resumed else 0)))
         repeatable = [pair for pair in steps.items() if not self._has_completed(pair[0])][-STREAM_STEPS_MAX:]
         new = StreamHead(head.length + len(events), size, self._generation, mark, dict(repeatable))
         return new, Chunk(head.length + 1, events)

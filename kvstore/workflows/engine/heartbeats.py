@@ -2,6 +2,7 @@
 
 Invariant: only the run's owner can write details. A background write also requires the owner key's version, so that it
            cannot follow the journal entry that deletes them.
+Invariant: in a run that has streams, details take their place among the emitted values instead: see emissions.py.
 """
 
 from __future__ import annotations
@@ -24,21 +25,24 @@ CHECKS_PER_TIMEOUT = 8
 
 
 class AttemptProgress(AttemptState):
-    """`beat`, `earlier_details` and `is_cancelled` work on any thread. `unwanted` must too."""
+    """`beat`, `earlier_details` and `is_cancelled` work on any thread. `stopping` must too."""
 
-    def __init__(self, journal: Journal, position: str, call: str, unwanted: Callable[[], bool]) -> None:
+    def __init__(
+        self, journal: Journal, position: str, call: str, stopping: Callable[[], bool], outcome: asyncio.Future[Any]
+    ) -> None:
         self.saw_cancellation = False  # if so, the step's outcome may be partial
         self.silent = False  # the heartbeat timeout has expired
         self.journal = journal
         self._position = position
         self._call = call
-        self._unwanted = unwanted
+        self._stopping = stopping
+        self._outcome = outcome
         self._loop = asyncio.get_running_loop()
         self._process = os.getpid()
         self._earlier = journal.heartbeats.get(journal.keys.heartbeat(position)) if journal.heartbeats else None
         self._latest: bytes | None = None
         self._stored: bytes | None = None
-        self._beaten = self._writing = self._ended = False
+        self._beaten = self._writing = self._queued = self._ended = False
         self._timeout: asyncio.Timeout | None = None
         self._timer: asyncio.TimerHandle | None = None
         self._writer: asyncio.Task[None] | None = None
@@ -47,18 +51,28 @@ class AttemptProgress(AttemptState):
         self._beaten = True
         if details is None or self._ended or self._process != os.getpid():
             return
-        self._latest = self.journal.payloads.encode(details, "the heartbeat's details", DETAILS_BYTES_MAX)
+        data = self.journal.payloads.encode(details, "the heartbeat's details", DETAILS_BYTES_MAX)
+        if (emissions := self.journal.emissions).used:
+            emissions.offer_heartbeat(self._position, Heartbeat(self._call, data), self._is_awaited)
+            self._queued = True
+        self._latest = data
         if not self._writing:
             self._writing = True
             with suppress(RuntimeError):  # the loop is closed
                 self._loop.call_soon_threadsafe(self._start_writer)
 
+    def earlier(self) -> Heartbeat | None:
+        stored = try_decode(Heartbeat, self._earlier) if self._earlier else None
+        return stored if stored and stored.call == self._call else None
+
     def earlier_details(self) -> Any:
-        stored = try_decode(Heartbeat, self._earlier or b"")
-        return self.journal.payloads.decode(stored.details) if stored and stored.call == self._call else None
+        return self.journal.payloads.decode(stored.details) if (stored := self.earlier()) else None
+
+    def _is_awaited(self) -> bool:
+        return not (self._ended or self._outcome.done())
 
     def is_cancelled(self) -> bool:
-        if self._ended or self._unwanted() or (self._timeout is not None and self._timeout.expired()):
+        if not self._is_awaited() or self._stopping() or (self._timeout is not None and self._timeout.expired()):
             self.saw_cancellation = True
         elif self._process == os.getpid():  # a forked child holds no lease
             try:
@@ -84,6 +98,10 @@ class AttemptProgress(AttemptState):
         if (details := self._latest) is None or details == self._stored:
             return
         journal, keys = self.journal, self.journal.keys
+        if self._queued:
+            self._stored = details
+            journal.publications.wake()
+            return
         key = keys.heartbeat(self._position)
         data = journal.heartbeats[key] = encode(Heartbeat(self._call, details))
         fence = [Compare(keys.owner, "value", "==", journal.owner)]

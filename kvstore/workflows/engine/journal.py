@@ -79,7 +79,7 @@ class Journal:
         self.attempts: set[asyncio.Future[None]] = set()  # in a strict run: one for each attempt in progress
         self.cancel: Message | None = None
         self.publications = Publications(run, self.keys)
-        self.emissions = Emissions(run.generation, self.keys, self.entries)
+        self.emissions = Emissions(run.generation, self.keys, self.entries, self.heartbeats)
         self.wake = 0  # the version of the wake key that the messages cover
         self.stale = False  # the inbox may have more messages
         self.version = 1  # of the owner key
@@ -126,7 +126,7 @@ class Journal:
             raise Lost
         self.version = owner.version
         self.wake = next((item.version for item in items if item.key == self.keys.wake), 0)
-        self.heartbeats = {item.key: item.value for item in items if item.key.startswith(self.keys.heartbeats)}
+        self.heartbeats |= {item.key: item.value for item in items if item.key.startswith(self.keys.heartbeats)}
         contents = store.Contents.of(self.keys, items)
         self.input = contents.input or b""
         self.publications.stamps = contents.published
