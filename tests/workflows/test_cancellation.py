@@ -473,3 +473,60 @@ def test_a_stop_waits_for_cleanup_that_can_end_in_time(cleanup, stop):
 
     simulated(main)()
     assert done == ["release", "refund"][cleanup is after_a_long_sleep :]
+
+
+@workflow
+async def shipment():
+    await do("ship")
+
+
+async def in_a_shield():
+    with shield():
+        await shipment()
+
+
+@pytest.mark.parametrize("stop", ["cancel", "timeout", "sibling"])
+@pytest.mark.parametrize(
+    "following", [shipment, lambda: asyncio.gather(shipment(), shipment()), lambda: asyncio.wait_for(shipment(), 9)]
+)
+def test_no_child_starts_while_a_stop_waits_for_steps(following, stop):
+    async def use():
+        await work(3)
+        await following()
+
+    async def main(cluster, kv, runs):
+        code = (lambda: asyncio.gather(use(), work(4), do("fail", 1))) if stop == "sibling" else use
+        order = refunded(code, timeout=1 if stop == "timeout" else None)
+        async with Worker(kv, [order, shipment]):
+            run_id = await runs.start(order)
+            await asyncio.sleep(1)
+            if stop == "cancel":
+                await runs.cancel(run_id)
+            await reach(cluster, runs, run_id, "cancelled" if stop == "cancel" else "failed")
+            assert [run.id for run in await runs.list()] == [run_id]
+
+    simulated(main)()
+    assert done == ["refund"]
+
+
+@pytest.mark.parametrize("spared", ["shielded", "other task"])
+def test_a_child_starts_if_the_cancellation_does_not_reach_its_call(spared):
+    async def ship():
+        await work(3)
+        await (in_a_shield() if spared == "shielded" else shipment())
+
+    async def outlive():
+        task = asyncio.create_task(ship())
+        with suppress(Cancelled):
+            await forever()
+        await task
+
+    async def main(cluster, kv, runs):
+        async with Worker(kv, [order := refunded(ship if spared == "shielded" else outlive), shipment]):
+            run_id = await runs.start(order)
+            await asyncio.sleep(1)
+            await runs.cancel(run_id)
+            await reach(cluster, runs, run_id, "cancelled" if spared == "shielded" else "completed")
+
+    simulated(main)()
+    assert done == (["ship", "refund"] if spared == "shielded" else ["ship"])

@@ -97,6 +97,7 @@ class Execution:
         self._interrupted: set[WorkflowCall] = set()  # steps that an earlier owner may have started
         self._cut_short: set[str] = set()  # the steps of other branches that were unfinished when the code ended
         self._orphans: list[Entry] = []  # children to cancel
+        self._postponed: list[WorkflowCall] = []  # children that start only if their calls outlive the due stop
         self._children = transitions.Sequence()
         self._changed = asyncio.Event()
         self._state = State.EXECUTING
@@ -242,6 +243,8 @@ class Execution:
             return not self._waits.needs_inbox
         startable = (call for call in self._ready if not self._permits.holds_back(call))
         if stop := self._stops.take(self._running, self._interrupted, startable, self._waits.calls):
+            self._replay.issued += self._postponed
+            self._postponed.clear()
             self._deliver(self._stops.entry(stop.kind))
         return stop is not None
 
@@ -309,6 +312,9 @@ class Execution:
         if (entry := journal.entries.get(call.position)) is None:
             if call.kind in STEPS:
                 self._ready[call] = None
+                return
+            if call.kind == "child" and self._stops.holds_back(call):
+                self._postponed.append(call)
                 return
             entry = Entry(call.position, call.kind, call.name, "waiting", now := journal.now(), after=call.after)
             if call.kind == "child":

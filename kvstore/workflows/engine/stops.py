@@ -2,6 +2,7 @@
 
 Invariant: the code is interrupted once its steps have ended or had their time. Only then can a compensation overtake
            a step.
+Invariant: while a stop is due, only cleanup and shielded code start steps or children.
 Invariant: a stop also waits for the cleanup that the code has reached meanwhile, for LONG_GRACE_MS in all.
 Invariant: a shielded step is never told to end. A stop need not wait for it, since the shield defers the exception.
 Invariant: a second stop ends the run. It interrupts the code again, and is followed by ABANDON, to which every call
@@ -138,6 +139,9 @@ class Stops:
     def spares(self, call: WorkflowCall) -> bool:
         """Whether a step may start and go on although a stop is due."""
         return call in self.cleanup or call.is_shielded
+
+    def holds_back(self, child: WorkflowCall) -> bool:
+        return (stop := self.due()) is not None and not (child.is_shielded or _cleans_up(stop, child))
 
     def next_time(self, running: Collection[WorkflowCall]) -> int | None:
         """When the waiting stop needs another look."""
