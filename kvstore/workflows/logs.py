@@ -99,7 +99,9 @@ def signals_unseen(run: Run, names: Sequence[str]) -> None:
 
 
 def step_awaited(run: Run, step: str, seconds: float) -> None:
-    text = "run %r has given up step %r, but keeps its slot until that step returns, for %g s at most"
+    text = (
+        "run %r has given up step %r, but cannot compensate or free its slot until that step returns, for %g s at most"
+    )
     log.warning(text, run.id, step, seconds, extra=fields(run.id, run.name))
 
 

@@ -9,6 +9,7 @@ import pytest
 from kvstore.runs import store, transitions
 from kvstore.runs.keys import RunKeys
 from kvstore.workflows import RunCancelled, RunFailed, Worker, compensate, current, step, workflow
+from kvstore.workflows.engine import execution
 from kvstore.workflows.supervision import step_threads
 from kvstore.workflows.supervision.supervisor import THREADS_MIN
 from tests.workflows.simulated import job, metric, reach, serve, simulated
@@ -180,6 +181,12 @@ async def test_a_shielded_step_that_stopped_early_runs_again(cluster, kv, runs):
         assert await runs.result(run_id) == 20
 
 
+@pytest.fixture
+def short_grace(monkeypatch):
+    monkeypatch.setattr(execution, "LONG_GRACE_MS", 5_000)
+
+
+@pytest.mark.usefixtures("short_grace")
 @simulated
 async def test_compensations_overtake_a_blocked_thread_only_after_its_time(cluster, kv, runs):
     def block(seconds):
@@ -201,10 +208,12 @@ async def test_compensations_overtake_a_blocked_thread_only_after_its_time(clust
     async with Worker(kv, [flow]) as worker:
         for seconds, kind, overtaken in (
             (5, "plain", False),
-            (14, "plain", True),
-            (14, "timed", False),
-            (14, "fail only", False),
-            (14, "fail", True),
+            (14, "plain", False),
+            (18, "plain", True),
+            (18, "timed", False),
+            (18, "fail only", False),
+            (14, "fail", False),
+            (18, "fail", True),
         ):
             events = []
             run_id = await runs.start(flow, seconds, kind)
@@ -214,7 +223,7 @@ async def test_compensations_overtake_a_blocked_thread_only_after_its_time(clust
             with pytest.raises(RunFailed if "fail" in kind else RunCancelled):
                 await runs.result(run_id)
             assert metric(worker, "abandoned_threads") == overtaken
-            await asyncio.sleep(4)
+            await asyncio.sleep(4 * overtaken)
             assert events == (["undone", "returned"] if overtaken else ["returned", "undone"])
             assert metric(worker, "abandoned_threads") == 0
 

@@ -393,7 +393,7 @@ def test_a_thread_that_hangs_loses_its_slots_in_the_end(monkeypatch, caplog):
                 worker.runs.result(worker.runs.start(flow), timeout=60)
         finally:
             release.set()
-    assert "has given up step 'hang', but keeps its slot" in caplog.text
+    assert "has given up step 'hang', but cannot compensate or free its slot" in caplog.text
     assert "no longer waits for step 'hang'" in caplog.text
 
 

@@ -301,7 +301,7 @@ class Execution:
                 self._cut_short.add(call.name)
             if (running := self._running.pop(call, None)) is not None:
                 running.attempt.give_up(running.task)
-                if self._stops.must_outlast(call, self._ready):
+                if self._stops.must_outlast(self._ready):
                     self._await_end(call, running)
             if (entry := journal.entries.get(call.position)) is not None and entry.status == "waiting":
                 entry = replace(entry, status="cancelled", finished_at=journal.now())
@@ -447,10 +447,10 @@ class Execution:
             ended()
 
         def lasts() -> None:
-            if self._state is not State.ENDED and self._stops.exclusive:
+            if self._state is not State.ENDED:
                 logs.step_awaited(self._run, call.name, seconds)
 
-        seconds = (LONG_GRACE_MS if self._stops.exclusive else THREAD_GRACE_MS) / 1000
+        seconds = LONG_GRACE_MS / 1000
         self._stopping[running.attempt] = None
         timer = self._loop.call_later(seconds, expired)
         notice = self._loop.call_later(min(seconds / 2, THREAD_GRACE_MS / 1000), lasts)

@@ -1,7 +1,6 @@
 """Decides when a cancellation, a timeout or the failure of another branch reaches workflow code.
 
-Invariant: the code is interrupted once its steps have ended or had their time. Only then can a compensation overtake
-           a step.
+Invariant: the code is interrupted once its steps have ended or had their time.
 Invariant: while a stop is due, only cleanup and shielded code start steps or children.
 Invariant: a stop also waits for the cleanup that the code has reached meanwhile, for LONG_GRACE_MS in all.
 Invariant: a shielded step is never told to end. A stop need not wait for it, since the shield defers the exception.
@@ -27,7 +26,7 @@ from kvstore.workflows.engine.replay import ABANDON, STOPS, Replay, WorkflowCall
 
 STOP_GRACE_MS = 5_000  # how long async steps may continue after a cancellation, timeout or failure
 THREAD_GRACE_MS = 10_000  # the same for plain steps, after a cancellation or timeout. Then they are abandoned
-LONG_GRACE_MS = 300_000  # for cancelled children, cleanup steps, and abandoned threads that hold a slot
+LONG_GRACE_MS = 300_000  # for cancelled children, cleanup steps, and steps that were given up
 CLOCK_ERROR_MS = 1_000  # between two estimates of the store's time
 SUSPECT_CRASHES = 3  # in a row. The steps that they have interrupted may be their cause
 
@@ -167,12 +166,12 @@ class Stops:
             return self._time_limit
         return max(self.cancelled_at + THREAD_GRACE_MS, after(self.cancelled_at, max(timeouts)))
 
-    def must_outlast(self, call: WorkflowCall, ready: Iterable[WorkflowCall]) -> bool:
+    def must_outlast(self, ready: Iterable[WorkflowCall]) -> bool:
         """Whether a step that the code has given up must end before the run does, or before its compensations begin."""
-        replay, stopped = self._replay, not self._journal.entries.keys().isdisjoint(("cancel", "timeout", "unwind"))
-        if self.exclusive or (stopped and call.request.step.threaded):  # that thread has had its time
-            return self.exclusive
-        return bool(replay.compensations) or (replay.returned and any(one.kind == "compensation" for one in ready))
+        replay = self._replay
+        if self.exclusive or replay.compensations:
+            return True
+        return replay.returned and any(one.kind == "compensation" for one in ready)
 
     @property
     def waits_for_leftovers(self) -> bool:
