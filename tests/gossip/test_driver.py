@@ -407,7 +407,7 @@ async def test_numbers_are_shown_as_metrics() -> None:
         joiner = Metrics(node="n2", process=False)
         two.driver.add_gauges(joiner)
         await until(lambda: joiner.gauge("kvstore_gossip_events")["push_pulls"] > 0)  # joining took a push-pull
-        assert metrics.gauge("kvstore_gossip_health") == {"score": 0}
+        await until(lambda: metrics.gauge("kvstore_gossip_health") == {"score": 0})  # a stalled process raises it
         assert metrics.gauge("kvstore_gossip_send_errors") == {}
 
 
