@@ -97,7 +97,7 @@ async def describe(store: Store, name: str, *, decode: Callable[[bytes | None], 
     input_key = ScheduleKeys(name).input
     (found, _), arguments = await asyncio.gather(read(store, name), store.get_record(input_key))
     info = _info(_existing(name, found), store.time_corrections)
-    return ScheduleDetail(**asdict(info), input=decode(envelope.from_input(arguments.value)) if arguments else None)
+    return ScheduleDetail(**asdict(info), args=decode(envelope.from_input(arguments.value)) if arguments else None)
 
 
 async def list_page(store: Store, *, prefix: str = "", limit: int = 100, cursor: str | None = None) -> SchedulePage:

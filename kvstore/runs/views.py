@@ -124,7 +124,7 @@ class ScheduleInfo(msgspec.Struct, kw_only=True):
 
 
 class ScheduleDetail(ScheduleInfo, kw_only=True):
-    input: Any = None
+    args: Any = None  # named as in a request, where `input` is a single argument
 
 
 class SchedulePage(msgspec.Struct):

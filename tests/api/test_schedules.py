@@ -42,7 +42,7 @@ async def test_a_schedule_from_creation_to_deletion(api):
     status, made = await call(api, "PUT", path, body)
     assert (status, made["name"], made["timezone"], made["paused"]) == (201, name, "Asia/Kolkata", False)
     assert await call(api, "PUT", path, body) == (200, made)
-    assert await call(api, "GET", path) == (200, made | {"input": [19.99, 3]})
+    assert await call(api, "GET", path) == (200, made | {"args": [19.99, 3]})
     async with Worker(api.kv, [priced]), asyncio.timeout(30):
         while not (run_id := (await call(api, "GET", path))[1]["last_run"]):  # noqa: ASYNC110
             await asyncio.sleep(0.05)
@@ -73,6 +73,7 @@ async def test_bad_requests_store_nothing(api):
         {"timezone": "Mars/Base"},
         {"overlap": "queue"},
         {"input": 1, "args": [1]},
+        {"args": "<encoded>"},  # as GET shows what a codec has stored
         {"tags": {"a=": "b"}},
         {"workflow": "é" * 100},
         {"paused": True},

@@ -32,7 +32,7 @@ def test_a_schedule_from_creation_to_deletion(ctl: Kvctl) -> None:
         assert sent.get(timeout=30) == "Ada"
         assert ctl(*COMMAND, "pause", NAME).stdout == "paused\n"
         shown = ctl.json(*COMMAND, "show", NAME)
-        assert [shown[field] for field in ("input", "overlap", "tags", "priority")] == [["Ada"], "skip", {"a": "b"}, 2]
+        assert [shown[field] for field in ("args", "overlap", "tags", "priority")] == [["Ada"], "skip", {"a": "b"}, 2]
         assert shown["last_run"] == runs.describe_schedule(NAME).last_run
         for text in (ctl(*COMMAND).stdout, ctl(*COMMAND, "show", NAME).stdout):
             assert all(part in text for part in (r"ada\x1b[2J", "Europe/Paris", "paused"))

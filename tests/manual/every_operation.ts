@@ -143,7 +143,7 @@ async function workflows() {
   assert.equal((await ok(kv.GET("/v1/schedules/{keyspace}", { params: { ...space.params, query: { prefix: "digests/" } } }))).schedules[0].name, name);
   assert.equal((await ok(kv.POST("/v1/schedules/{keyspace}/{name}/pause", schedule))).paused, true);
   await ok(kv.POST("/v1/schedules/{keyspace}/{name}/resume", schedule));
-  assert.deepEqual((await ok(kv.GET("/v1/schedules/{keyspace}/{name}", schedule))).input, ["ada"]);
+  assert.deepEqual((await ok(kv.GET("/v1/schedules/{keyspace}/{name}", schedule))).args, ["ada"]);
   assert.equal((await ok(kv.DELETE("/v1/schedules/{keyspace}/{name}", schedule))).deleted, true);
 }
 

@@ -66,7 +66,7 @@ async def test_each_tick_starts_a_run_with_the_arguments_and_its_time(cluster, k
         await asyncio.sleep(30)
         assert await ticks(runs, base, tags={"user": "ada"}) == [10, 20, 30]
         shown = await runs.describe_schedule("a/{b}")
-        assert (shown.input, shown.last_tick, shown.next_tick) == ([{"name": "Ada"}], base + 30, base + 40)
+        assert (shown.args, shown.last_tick, shown.next_tick) == ([{"name": "Ada"}], base + 30, base + 40)
         assert await runs.result(shown.last_run) == ("Ada", datetime.fromtimestamp(base + 30, UTC))
         run = await runs.describe(shown.last_run)
         assert (run.priority, 0 <= run.created_at - shown.last_tick < 1) == (3, True)
@@ -300,7 +300,7 @@ async def test_the_arguments_pass_through_the_codec(cluster, kv, runs):
     async with Worker(kv, [digest], codec=Xor(7)):
         await asyncio.sleep(10)
     shown = await sealing.describe_schedule("s")
-    assert (shown.input, (await runs.describe_schedule("s")).input) == ([{"name": "secret"}], "<encoded>")
+    assert (shown.args, (await runs.describe_schedule("s")).args) == ([{"name": "secret"}], "<encoded>")
     assert (await sealing.result(shown.last_run))[0] == "secret"
     assert not [item.key async for item in kv.scan() if b"secret" in item.value]
 

@@ -76,7 +76,7 @@ async def create(target: Target, name: str, workflow: str, arguments: list[Any] 
 @click.argument("name")
 @kvctl_command
 async def show(target: Target, name: str) -> None:
-    """Print a schedule with its input.
+    """Print a schedule with its arguments.
 
     Exits with 3 if it does not exist.
     """

@@ -121,7 +121,7 @@ def print_schedule(schedule: views.ScheduleDetail) -> None:
         "overlap": schedule.overlap,
         "priority": schedule.priority,
         "tags": ", ".join(f"{name}={value}" for name, value in schedule.tags.items()),
-        "input": _json(schedule.input),
+        "args": _json(schedule.args),
         "status": "paused" if schedule.paused else "active",
         "next tick": _time(schedule.next_tick),
         "last run": schedule.last_run,
