@@ -11,7 +11,7 @@ Invariant: a fork has a wake key. Without one, a worker takes a run that was nev
 from __future__ import annotations
 
 import math
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterator
 from typing import NamedTuple
 
 from msgspec.structs import replace
@@ -62,7 +62,9 @@ async def start(store: Store, fork: Fork, *, nonce: str, now: int, trace: str = 
         raise RunConflict(f"run {fork.source!r} is {status}: only a finished or paused run can be forked")
     keys = RunKeys(fork.source)
     contents = Contents.of(keys, [item async for item in scan(store, keys.prefix, end=keys.chunks)])
-    kept = kept_entries(source.run, list(contents.journal.values()), fork)
+    kept = kept_entries(source.run, contents, fork)
+    if not fork.force:
+        await _require_children_finished(store, contents)
     run = replace(_new_run(source.run, contents, fork, nonce, now), trace=trace)
     batches = list(_batches(RunKeys(fork.id), kept, contents))
     arguments, unchanged = contents.input or b"", Transition([source.unchanged()], [])
@@ -81,11 +83,12 @@ async def start(store: Store, fork: Fork, *, nonce: str, now: int, trace: str = 
     return True
 
 
-def kept_entries(source: Run, journal: list[Entry], fork: Fork) -> list[Entry]:
+def kept_entries(source: Run, contents: Contents, fork: Fork) -> list[Entry]:
     """The outcomes that the code had seen before the step's, and the later results of independent parallel steps.
 
     A later timer or signal is left out, or it would reach the code before the step that it had lost against.
     """
+    journal = list(contents.journal.values())
     step = _chosen(source, journal, fork.from_step)
     seen = sorted((entry for entry in journal if entry.order), key=lambda entry: entry.order)
     end = next((entry.order for entry in seen if entry.kind not in _CALLS), math.inf)
@@ -99,6 +102,10 @@ def kept_entries(source: Run, journal: list[Entry], fork: Fork) -> list[Entry]:
         if result and entry is not step and branches.is_independent(entry):
             branches.keep(entry)
             kept.append(entry)
+    # A parallel child may have completed although the code never saw that. The fork gets its message instead.
+    completed = {one.id for one in contents.inbox if (one.kind, one.name) == ("child", "completed")}
+    unseen = [entry for entry in journal if step.order and not entry.order and entry.position in completed]
+    kept += [replace(entry, status="waiting", finished_at=None) for entry in unseen if branches.is_independent(entry)]
     if not fork.force and any(one.kind == "compensation" for one in journal) and any(e.kind in _STEPS for e in kept):
         raise RolledBack(
             f"run {source.id!r} ran compensations, which may have undone the steps whose results the fork would keep: "
@@ -106,6 +113,15 @@ def kept_entries(source: Run, journal: list[Entry], fork: Fork) -> list[Entry]:
         )
     # Arguments may differ in the fork, if only by its id.
     return [one for one in journal if one.kind in ("patch", GUARD)] + [replace(one, arguments=0) for one in kept]
+
+
+async def _require_children_finished(store: Store, contents: Contents) -> None:
+    """The fork would start a second child for the work of one that has no outcome yet."""
+    reported = {one.id for one in contents.inbox if one.kind == "child"}
+    for entry in contents.journal.values():
+        unreported = entry.kind == "child" and not entry.order and entry.position not in reported
+        if unreported and (child := await find(store, entry.ref)) and child.run.status not in FINISHED:
+            raise RunConflict(f"child run {entry.ref!r} is still {child.run.status}: let it end, or force the fork")
 
 
 def _chosen(source: Run, journal: list[Entry], wanted: str | int) -> Entry:
@@ -152,9 +168,13 @@ def _new_run(source: Run, contents: Contents, fork: Fork, nonce: str, now: int) 
     return replace(run, forked_from=source.id, continued_at=began, retried_at=now, **inherited)
 
 
-def _batches(keys: RunKeys, entries: Iterable[Entry], contents: Contents) -> Iterator[list[TxnOperation]]:
+def _batches(keys: RunKeys, entries: list[Entry], contents: Contents) -> Iterator[list[TxnOperation]]:
     """Signals are read in order of revision and then of key, so one with a lower key begins another transaction."""
     puts = [Put(0, keys.entry(entry.position), encode(entry)) for entry in entries]
+    awaited = {entry.position for entry in entries if entry.status == "waiting"}
+    puts += [
+        Put(0, keys.child(one.id), encode(one)) for one in contents.inbox if one.kind == "child" and one.id in awaited
+    ]
     signals = (replace(one, error=None) for one in contents.inbox if one.kind == "signal")
     puts += [Put(0, keys.signal(signal.id), encode(signal)) for signal in signals]
     batch: list[TxnOperation] = []

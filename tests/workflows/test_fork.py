@@ -338,3 +338,41 @@ async def test_a_journal_beyond_one_request_is_copied_unless_the_quota_is_full(c
             with pytest.raises(QuotaExceeded):
                 await Workflows(hasty).fork("r", from_step=position, fork_id="refused")
     assert await keys_of(kv, "refused") == []
+
+
+def with_a_child(**options):
+    @workflow
+    async def payment():
+        return await a(3)
+
+    @workflow(**options)
+    async def order():
+        return (await asyncio.gather(payment(), b(1)))[0]
+
+    broken.add("b")
+    return order, payment
+
+
+@simulated
+async def test_a_parallel_child_that_completed_after_the_failure_is_kept(cluster, kv, runs):
+    async with Worker(kv, flows := with_a_child()):
+        with pytest.raises(RunFailed):
+            await runs.result(source := await runs.start(flows[0]))
+        broken.clear()
+        child = next(entry.child for entry in (await runs.describe(source)).timeline if entry.child)
+        assert await runs.result(await runs.fork(source, from_step="b")) == await runs.result(child)
+        assert done == ["a", "b"]
+        await runs.result(await runs.fork(source, from_step="payment"))
+        assert done.count("a") == 2
+
+
+@simulated
+async def test_a_source_with_an_unfinished_child_is_refused(cluster, kv, runs):
+    async with Worker(kv, flows := with_a_child(on_error="pause")):
+        await reach(cluster, runs, source := await runs.start(flows[0]), "paused")
+        broken.clear()
+        with pytest.raises(RunConflict, match="is still running"):
+            await runs.fork(source, from_step="b")
+        await asyncio.sleep(5)
+        await runs.result(await runs.fork(source, from_step="b"))
+    assert done == ["a", "b"]

@@ -57,7 +57,10 @@ class StartRun(msgspec.Struct, forbid_unknown_fields=True):
 
 
 class ForkRun(msgspec.Struct, forbid_unknown_fields=True):
-    """`from_step` is a step's name, if it is unique, or its position. `force` allows a source that was rolled back."""
+    """`from_step` is a step's name, if it is unique, or its position.
+
+    `force` allows a source that was rolled back, or has an unfinished child.
+    """
 
     from_step: Annotated[str, msgspec.Meta(min_length=1, max_length=POSITION_BYTES_MAX)]
     id: Id | msgspec.UnsetType = msgspec.UNSET
