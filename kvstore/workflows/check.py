@@ -1,4 +1,4 @@
-"""Replays the unfinished runs against a worker's code, to test a deployment before it starts.
+"""Tests a deployment before it starts: replays the unfinished runs, and begins each stored schedule's next one.
 
 Invariant: this only reads. The calls that workflow code makes beyond its journal are dropped, so no step runs.
 Invariant: one run's journal is in memory at a time.
@@ -8,19 +8,21 @@ from __future__ import annotations
 
 import functools
 from collections import Counter
-from collections.abc import AsyncIterator, Callable, Collection
+from collections.abc import AsyncIterator, Awaitable, Callable, Collection
 from contextlib import closing
 from dataclasses import dataclass, field
-from typing import Any, Literal, cast
+from typing import Any, Literal, NamedTuple, cast
 
 from kvstore.client import Client, Item
 from kvstore.runs import gates, queries, store, transitions
 from kvstore.runs.keys import RunKeys
-from kvstore.runs.records import FINISHED, Entry, Failure, Run, decode
+from kvstore.runs.records import FINISHED, Entry, Failure, Run, decode, try_decode
 from kvstore.runs.rules import RULES
+from kvstore.runs.schedules import RECORDS, ScheduleKeys, StoredSchedule
 from kvstore.runs.views import RunInfo
 from kvstore.workflows.definitions import Catalog, Workflow, served
 from kvstore.workflows.dispatching.membership import Settings
+from kvstore.workflows.dispatching.schedules import Schedules
 from kvstore.workflows.engine.journal import Journal
 from kvstore.workflows.engine.replay import ABANDON, Replay
 from kvstore.workflows.errors import PayloadError, UnreadableRecord, WorkflowError
@@ -99,10 +101,10 @@ async def _report(
 ) -> CheckReport:
     report = CheckReport()
     replaced = _replaced(catalog, [set(worker.workflows) for worker in (await queries.workers(kv)).values()])
-    async for run in _unfinished(kv):
+    async for run in checker.subjects():
         finding: Finding | None
         if run.name in catalog:
-            finding = await checker.check(run)
+            finding = await run.check()
         elif run.name in replaced:
             finding = "missing", f"workflow {run.name!r} is not defined, although the current workers serve it"
         else:
@@ -132,8 +134,10 @@ def _replaced(catalog: Catalog, workers: list[set[str]]) -> set[str]:
     return {name for names, one in zip(workers, likeness, strict=True) if one == best > 0 for name in names}
 
 
-def _unfinished(kv: Client) -> AsyncIterator[RunInfo]:
-    return (run async for page in queries.pages(kv) for run in page.runs if run.status not in FINISHED)
+class _Subject(NamedTuple):
+    id: str
+    name: str
+    check: Callable[[], Awaitable[Finding | None]]
 
 
 class _Checker:
@@ -141,9 +145,31 @@ class _Checker:
         self._kv = kv
         self._settings = settings
         self._supervisor = supervisor
+        self._schedules = Schedules(kv, settings.catalog, WorkerMetrics(), settings.payloads)
         self._stuck: Counter[Workflow[..., Any]] = Counter()
 
-    async def check(self, run: RunInfo) -> Finding | None:
+    async def subjects(self) -> AsyncIterator[_Subject]:
+        async for page in queries.pages(self._kv):
+            for run in page.runs:
+                if run.status not in FINISHED:
+                    yield _Subject(run.id, run.name, functools.partial(self._check_run, run))
+        async for item in store.scan(self._kv, RECORDS):
+            if (one := try_decode(StoredSchedule, item.value)) and one.due_at is not None:
+                tick = self._kv.time_corrections.real(one.due_at) // 1000
+                yield _Subject(
+                    one.run_id(tick), one.definition.workflow, functools.partial(self._check_tick, one, tick)
+                )
+
+    async def _check_tick(self, schedule: StoredSchedule, tick: int) -> Finding | None:
+        if (arguments := await self._kv.get(ScheduleKeys(schedule.name).input)) is None:
+            return None
+        run = self._schedules.run_of(schedule, tick, arguments)
+        try:
+            return await self._rehearse(run, store.Contents(arguments))
+        except WorkflowError as error:
+            return "pause", str(error)
+
+    async def _check_run(self, run: RunInfo) -> Finding | None:
         """A worker may write between two pages of the journal, so a finding counts once a second read agrees."""
         keys, finding, seen = RunKeys(run.id), None, 0
         for _ in range(READS_MAX):
@@ -163,14 +189,16 @@ class _Checker:
         run = next((decode(Run, item.value) for item in items if item.key == keys.record), None)
         if run is None or run.status in FINISHED or run.name not in self._settings.catalog:
             return None
+        if any(item.key == keys.signals for item in items):
+            items = [*items, *[item async for item in store.scan(self._kv, keys.sent_signals)]]
+        return await self._rehearse(run, store.Contents.of(keys, items))
+
+    async def _rehearse(self, run: Run, contents: store.Contents) -> Finding | None:
         if (workflow := served(self._settings.catalog, run)) is None:
             return "missing", f"version {run.version} of workflow {run.name!r} is not defined"
         if self._stuck[workflow] >= STUCK_MAX:
             return "pause", f"presumably: it was not replayed, because this code got stuck in {STUCK_MAX} other runs"
-        if any(item.key == keys.signals for item in items):
-            items = [*items, *[item async for item in store.scan(self._kv, keys.sent_signals)]]
         try:
-            contents = store.Contents.of(keys, items)
             return await self._supervisor.outside_task(lambda: self._replay(workflow, run, contents))
         except RunStuck:
             self._stuck[workflow] += 1

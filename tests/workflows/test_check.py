@@ -170,3 +170,19 @@ async def test_an_unread_signal_that_would_be_rejected_is_reported(cluster, kv, 
     await runs.signal("a", "go", "text", start=("flow",))
     assert await verdicts(kv, waiting_for(str)) == {}
     assert await verdicts(kv, waiting_for(int)) == {"a": "reject"}
+
+
+@simulated
+async def test_the_next_run_of_a_stored_schedule_is_checked(cluster, kv, runs):
+    @workflow(name="order")
+    async def needs_more(amount: int, currency: str): ...
+
+    for name in ("yearly", "paused"):
+        await runs.schedule(name, "order", 1, cron="0 0 1 1 *")
+    await runs.pause_schedule("paused")
+    await runs.schedule("foreign", "other", cron="0 0 1 1 *")
+    report = await Worker(kv, [deployed()]).check()
+    assert (report.ok, report.checked, report.unserved) == (True, 1, {"other": 1})
+    [(run_id, kind)] = (await verdicts(kv, needs_more)).items()
+    assert (run_id.partition("@")[0], kind) == ("schedule:yearly", "fail")
+    assert await runs.list() == []

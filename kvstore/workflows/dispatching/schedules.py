@@ -65,12 +65,12 @@ class Schedules:
                 note_skipped(self._metrics, old.run_id(tick), busy, self._catalog[old.definition.workflow])
         else:
             if (arguments := await kv.get(ScheduleKeys(old.name).input)) is not None:
-                start = create(self._run(old, tick, arguments), arguments)
+                start = create(self.run_of(old, tick, arguments), arguments)
                 await commit_tick(kv, self._metrics, advance(replace(new, last_tick=tick)), start, tick)
             elif (await kv.txn([guard], [])).failed is None:  # otherwise the schedule has just been deleted
                 raise UnreadableRecord("the schedule's input is missing: create the schedule again")
 
-    def _run(self, schedule: StoredSchedule, tick: int, arguments: bytes) -> Run:
+    def run_of(self, schedule: StoredSchedule, tick: int, arguments: bytes) -> Run:
         definition = schedule.definition
         versions = self._catalog[definition.workflow]
         version = max(versions)  # if none can read the arguments, the run shows why
