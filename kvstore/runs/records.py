@@ -139,6 +139,7 @@ class Entry(Record, frozen=True):
     notes: bytes = b""  # of the value, but only while stored: see envelope.py
     arguments: int = 0  # a checksum of a step's or child's, unless the worker has a codec
     validated: bytes = b""  # a payload: what validation made of the value. Older releases validate `value` themselves
+    layouts: tuple[tuple[str, int], ...] = ()  # each class among the arguments, and a checksum of its fields' names
 
     @property
     def start_stamp(self) -> int:

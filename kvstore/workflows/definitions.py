@@ -41,7 +41,7 @@ from kvstore.workflows.errors import PayloadError, RunCancelled, RunFailed
 from kvstore.workflows.flow import Flow, LimitKey, RateLimit, digest, limit_of
 from kvstore.workflows.values import failures, marks
 from kvstore.workflows.values.checks import Breach, calling_run
-from kvstore.workflows.values.copies import checksum, checksum_of_0_5, copy_arguments
+from kvstore.workflows.values.copies import checksum, checksum_of_0_5, copy_arguments, layouts
 from kvstore.workflows.values.payload import Payloads, Signature
 
 P = ParamSpec("P")
@@ -87,9 +87,12 @@ def _issue(
     if not replay.issued or (call := replay.issued[-1]).future is not future:
         return future, None
     entry = payloads.checks.entries.get(call.position)
+    if arguments and not (entry and entry.order and entry.arguments == arguments):
+        call.layouts = layouts(args, kwargs)
     if entry and arguments and entry.arguments not in (0, arguments):
-        checksums = arguments, checksum_of_0_5(args, kwargs)
-        if entry.arguments not in checksums:
+        checksums, earlier = (arguments, checksum_of_0_5(args, kwargs)), dict(entry.layouts)
+        reshaped = any(earlier.get(name, fields) != fields for name, fields in call.layouts)
+        if entry.arguments not in checksums and not reshaped:
             payloads.checks.arguments_differ(entry, checksums)
     return future, entry
 

@@ -346,6 +346,24 @@ async def test_arguments_that_differ_on_replay(driver, caplog):
     assert caplog.text.count("has other arguments") == 1
 
 
+def order_class(library, **fields):
+    if library == "pydantic":
+        return pydantic.create_model("Order", **{name: (str, one) for name, one in fields.items()})
+    make = dataclasses.make_dataclass if library == "dataclass" else msgspec.defstruct
+    return make("Order", [(name, str, one) for name, one in fields.items()])
+
+
+@pytest.mark.parametrize("library", ["dataclass", "msgspec", "pydantic"])
+@pytest.mark.parametrize(("added", "status"), [({"note": ""}, "completed"), ({"item": "cake"}, "paused")])
+@driven
+async def test_a_field_may_be_added_to_the_class_of_an_argument(driver, library, added, status):
+    orders = [order_class(library, item="tea")]
+    run_id = await driver.start(flow := calling(lambda: {"orders": [orders[-1]()]}, strict=True))
+    await driver.execute(run_id, flow, timers=False)
+    orders.append(order_class(library, **{"item": "tea"} | added))
+    assert (await driver.execute(run_id, flow)).status == status
+
+
 @driven
 async def test_a_step_that_waits_for_its_retry_does_not_get_other_arguments(driver):
     @step(backoff=60)

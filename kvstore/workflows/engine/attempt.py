@@ -76,6 +76,7 @@ class Attempt:
             after=call.after,
             error=last.error if last else None,
             arguments=call.arguments,
+            layouts=call.layouts,
         )
         self._kept = last if last and last.status == "waiting" and last.value is not None else None  # see `_keep`
         run = journal.run

@@ -327,9 +327,8 @@ class Execution:
                 inherited = {"priority": run.priority, "exclusive": self._stops.exclusive}
                 child = origins.noted_in(replace(child, sequence=sequence, **inherited), origin)
                 child = call.variables.run(tracing.child_of, run, child)
-                journal.add(
-                    replace(entry, ref=child_id, arguments=call.arguments), transitions.create(child, arguments)
-                )
+                entry = replace(entry, ref=child_id, arguments=call.arguments, layouts=call.layouts)
+                journal.add(entry, transitions.create(child, arguments))
             elif call.kind == "now":  # see `Entry.start_stamp`
                 time = self._kv.time_corrections.real(self._replay.clock(now))
                 journal.add(replace(entry, started_at=time, due_at=now))

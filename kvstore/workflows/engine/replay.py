@@ -53,6 +53,7 @@ class WorkflowCall:
     variables: Context = field(default_factory=copy_context, kw_only=True)  # of the calling branch
     sites: Sites = field(default=(), kw_only=True)  # while it has no outcome
     shields: tuple[Shield, ...] = field(default=(), kw_only=True)
+    layouts: tuple[tuple[str, int], ...] = field(default=(), kw_only=True)  # see Entry
 
     @property
     def is_shielded(self) -> bool:

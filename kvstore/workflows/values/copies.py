@@ -11,6 +11,7 @@ import copy
 import dataclasses
 import datetime
 import enum
+import functools
 import gc
 import inspect
 import io
@@ -28,7 +29,7 @@ from uuid import UUID
 import msgspec
 
 from kvstore.workflows.values.differences import fingerprint
-from kvstore.workflows.values.hints import SCALARS, declares_fields, package_of
+from kvstore.workflows.values.hints import SCALARS, declares_fields, field_names, is_record_class, package_of
 from kvstore.workflows.values.unstored import Unstored
 
 _CONSTANTS = (
@@ -77,6 +78,24 @@ def checksum(args: tuple[Any, ...], kwargs: dict[str, Any]) -> int:
             return zlib.crc32(fingerprint((args, kwargs)))
     except Exception:  # such as a cycle, or a number that is too large
         return 0
+
+
+def layouts(args: tuple[Any, ...], kwargs: dict[str, Any]) -> tuple[tuple[str, int], ...]:
+    """See `Entry`. Checksums of arguments can be compared only while their classes have the same fields."""
+    kinds, seen, stack = set[type](), set[int](), [*args, *kwargs.values()]
+    while stack:
+        if (kind := type(value := stack.pop())) not in SCALARS and id(value) not in seen:
+            seen.add(id(value))
+            if is_record_class(kind):
+                kinds.add(kind)
+            if kind in kinds or issubclass(kind, _CONTAINERS):
+                stack += _parts(value)
+    return tuple(sorted(map(_layout, kinds)))
+
+
+@functools.lru_cache(1024)
+def _layout(kind: type) -> tuple[str, int]:
+    return kind.__name__, zlib.crc32(" ".join(field_names(kind)).encode())
 
 
 def checksum_of_0_5(args: tuple[Any, ...], kwargs: dict[str, Any]) -> int:
