@@ -530,3 +530,27 @@ def test_a_child_starts_if_the_cancellation_does_not_reach_its_call(spared):
 
     simulated(main)()
     assert done == (["ship", "refund"] if spared == "shielded" else ["ship"])
+
+
+@pytest.mark.parametrize("stop", ["cancel", "group"])
+def test_a_shield_keeps_a_slow_step_together_with_its_compensation(stop):
+    async def book():
+        with shield():
+            compensate(do, f"release {await work(20)}")
+
+    async def code():
+        async with asyncio.TaskGroup() as group:
+            group.create_task(book())
+            await (do("fail", 1) if stop == "group" else forever())
+
+    async def main(cluster, kv, runs):
+        async with Worker(kv, [order := refunded(code)]):
+            run_id = await runs.start(order)
+            await asyncio.sleep(2)
+            if stop == "cancel":
+                await runs.cancel(run_id)
+            await asyncio.sleep(20)
+            await reach(cluster, runs, run_id, "cancelled" if stop == "cancel" else "failed")
+
+    simulated(main)()
+    assert done == ["release 20", "refund"]
