@@ -23,7 +23,7 @@ from kvstore.runs import control
 from kvstore.runs.errors import RolledBack, RunConflict
 from kvstore.runs.keys import RunKeys
 from kvstore.runs.records import FINISHED, Entry, Run, encode
-from kvstore.runs.retry import BATCH_OPERATIONS, Branches
+from kvstore.runs.retry import BATCH_OPERATIONS, Branches, cleanup_of
 from kvstore.runs.rules import GUARD, rules_of
 from kvstore.runs.store import Contents, Store, find, require, scan
 from kvstore.runs.ticks import tick_id, tick_of
@@ -106,10 +106,11 @@ def kept_entries(source: Run, contents: Contents, fork: Fork) -> list[Entry]:
     completed = {one.id for one in contents.inbox if (one.kind, one.name) == ("child", "completed")}
     unseen = [entry for entry in journal if step.order and not entry.order and entry.position in completed]
     kept += [replace(entry, status="waiting", finished_at=None) for entry in unseen if branches.is_independent(entry)]
-    if not fork.force and any(one.kind == "compensation" for one in journal) and any(e.kind in _STEPS for e in kept):
+    rolled_back = any(one.kind == "compensation" for one in journal) or cleanup_of(source, journal)
+    if rolled_back and not fork.force and any(entry.kind in _STEPS for entry in kept):
         raise RolledBack(
-            f"run {source.id!r} ran compensations, which may have undone the steps whose results the fork would keep: "
-            "fork from its first step, or force the fork"
+            f"run {source.id!r} ran compensations or cleanup, which may have undone the steps whose results the fork "
+            "would keep: fork from its first step, or force the fork"
         )
     # Arguments may differ in the fork, if only by its id.
     return [one for one in journal if one.kind in ("patch", GUARD)] + [replace(one, arguments=0) for one in kept]

@@ -61,7 +61,7 @@ async def plan_retry(store: Store, stored: Stored, now: int, *, force: bool, dep
             raise RolledBack(f"run {run.id!r} was rolled back by its compensations: start a new run instead")
         return _batches(guard, [Delete(0, keys.entry(entry.position)) for entry in failed], last)
     again, consequences = _rewind(run, journal)
-    effects = [one for one in consequences if one.kind == "child" or (one.kind, one.status) == ("step", "completed")]
+    effects = _effects(consequences)
     if run.status == "paused":  # nothing was unwound, so the other waits keep their deadlines
         again = [entry for entry in again if entry.status != "waiting"]
         if effects and not force and not _reraised(run, journal):
@@ -82,6 +82,15 @@ async def plan_retry(store: Store, stored: Stored, now: int, *, force: bool, dep
                 waiting = replace(entry, status="waiting", order=0, finished_at=None, error=None)
                 writes[-1] = Put(0, keys.entry(entry.position), encode(waiting))
     return plans + _batches(guard, writes, last)
+
+
+def cleanup_of(run: Run, journal: list[Entry]) -> list[Entry]:
+    """The steps and children that ran because the run failed or was cancelled. They may have undone earlier ones."""
+    return _effects(_rewind(run, sorted(journal, key=lambda entry: entry.order or math.inf))[1])
+
+
+def _effects(entries: list[Entry]) -> list[Entry]:
+    return [one for one in entries if one.kind == "child" or (one.kind, one.status) == ("step", "completed")]
 
 
 def _reraised(run: Run, journal: list[Entry]) -> bool:

@@ -376,3 +376,24 @@ async def test_a_source_with_an_unfinished_child_is_refused(cluster, kv, runs):
         await asyncio.sleep(5)
         await runs.result(await runs.fork(source, from_step="b"))
     assert done == ["a", "b"]
+
+
+@simulated
+async def test_cleanup_after_the_failure_counts_as_a_rollback(cluster, kv, runs):
+    @workflow
+    async def order():
+        await a()
+        try:
+            await b()
+        finally:
+            await undo()
+
+    broken.add("b")
+    async with Worker(kv, [order]):
+        await reach(cluster, runs, source := await runs.start(order), "failed")
+        broken.clear()
+        with pytest.raises(RunConflict, match="may have undone"):
+            await runs.fork(source, from_step="b")
+        await runs.result(await runs.fork(source, from_step="a"))
+        await runs.result(await runs.fork(source, from_step="b", force=True))
+    assert "".join(done) == "au" + "abu" + "bu"

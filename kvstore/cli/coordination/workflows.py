@@ -240,7 +240,7 @@ async def retry(target: Target, run_id: str | None, force: bool, **options: Any)
 @click.option(
     "--workflow-version", "version", type=click.IntRange(min=0), metavar="N", help="[default: that of the run]"
 )
-@click.option("--force", is_flag=True, help="Fork although compensations ran, or a child is unfinished.")
+@click.option("--force", is_flag=True, help="Fork although the run was rolled back, or a child is unfinished.")
 @kvctl_command
 async def fork(target: Target, run_id: str, **options: Any) -> None:
     """Start a new run with the results that this one had before a step, and print its id.
