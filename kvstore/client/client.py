@@ -239,6 +239,12 @@ class Client:
         """Those that came with the routes. `real(ms)` converts a stored reading of `time` to a time of day."""
         return self._opened().runtime.dispatcher.time_corrections
 
+    async def _wait_for_correction(self, known: int) -> None:
+        """Until the last of `time_corrections` has another stamp than `known`. It makes no request."""
+        dispatcher = self._opened().runtime.dispatcher
+        while dispatcher.time_corrections.last.stamp == known:
+            await dispatcher.corrected.wait()
+
     @property
     def random(self) -> Random:
         """A generator for ids and jitter: the operating system's, or a seeded one in a simulation."""

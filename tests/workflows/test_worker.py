@@ -18,6 +18,7 @@ from kvstore.workflows import (
     Workflows,
     current,
     patched,
+    sleep,
     step,
     wait_signal,
     workflow,
@@ -351,3 +352,17 @@ async def test_generator_exit_is_a_failure_like_any_other(cluster, kv, runs):
         for in_step in (True, False):
             with pytest.raises(RunFailed, match="GeneratorExit"):
                 await runs.result(await runs.start(flow, in_step))
+
+
+def test_an_idle_worker_lets_a_simulation_skip_a_month():
+    @workflow
+    async def trial():
+        await sleep(30 * 86_400)
+
+    async def main(cluster):
+        async with cluster.client() as kv, Worker(kv, [trial]) as worker:
+            await worker.runs.schedule("yearly", trial, cron="0 0 1 1 *")
+            await worker.runs.result(await worker.runs.start(trial))
+
+    (result,) = simulate(main, seeds=1, faults=False, nodes=1, time_limit=60)
+    assert result.seconds >= 30 * 86_400

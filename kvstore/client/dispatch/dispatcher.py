@@ -107,6 +107,7 @@ class Dispatcher:
         self._spawn = spawn
         self._members: list[str] = []  # HOST:PORT of the live nodes, as last reported
         self.time_corrections = UNCORRECTED
+        self.corrected = asyncio.Event()  # set, and then replaced, when those change
         self._cluster: str | None = None  # cluster id from the first Welcome; a client never switches clusters
         self._foreign: KVError | None = None  # set if the latest welcome came from another cluster
 
@@ -598,6 +599,8 @@ class Dispatcher:
         """Apply a routes response, and return whether it was usable."""
         if answer.corrections and answer.corrections[-1] > self.time_corrections.last:
             self.time_corrections = Corrections(answer.corrections)
+            self.corrected.set()
+            self.corrected = asyncio.Event()
             for link in self.nodes:  # an estimate that wrong clocks have left too high would end timers early
                 link.reread_clock()
         if not answer.whole:

@@ -9,7 +9,6 @@ Invariant: a `fire` key is only a reminder. What happens follows from the record
 
 from __future__ import annotations
 
-import asyncio
 from contextlib import suppress
 
 from msgspec.structs import replace
@@ -32,8 +31,6 @@ from kvstore.workflows.errors import CodecError
 from kvstore.workflows.metrics import WorkerMetrics
 from kvstore.workflows.values.payload import Payloads
 from kvstore.workflows.worker_tasks import now_ms
-
-CORRECTION_SECONDS = 15.0  # between two looks at the corrections that the client knows, which take no request
 
 
 class Schedules:
@@ -83,17 +80,20 @@ class Schedules:
         return StartOptions(definition.priority, None, definition.tags).apply(run)
 
     async def follow_corrections(self) -> None:
-        """A correction of the store's time shifts the real time at which each `fire` key is due, so move them all."""
+        """A correction of the store's time shifts the real time at which each `fire` key is due, so move them all.
+
+        Invariant: it does not poll. A simulation skips time only while no timer is near.
+        """
         applied = 0
         while True:
-            if (stamp := self._kv.time_corrections.last.stamp) != applied:
-                if await self._kv.get(CORRECTION_APPLIED) != b"%d" % stamp:
-                    async for item in scan(self._kv, RECORDS, keys_only=True):
-                        with suppress(Invalid):  # `fire` reports an unusable schedule
-                            await self._plan_again(keys.last_id(item.key) or "")
-                    await self._kv.put(CORRECTION_APPLIED, b"%d" % stamp)
-                applied = stamp
-            await asyncio.sleep(CORRECTION_SECONDS)
+            await self._kv._wait_for_correction(applied)
+            stamp = self._kv.time_corrections.last.stamp
+            if await self._kv.get(CORRECTION_APPLIED) != b"%d" % stamp:
+                async for item in scan(self._kv, RECORDS, keys_only=True):
+                    with suppress(Invalid):  # `fire` reports an unusable schedule
+                        await self._plan_again(keys.last_id(item.key) or "")
+                await self._kv.put(CORRECTION_APPLIED, b"%d" % stamp)
+            applied = stamp
 
     async def _plan_again(self, name: str) -> None:
         while True:
