@@ -4,6 +4,7 @@ Invariant: every file of a cut is read and checked before its first write. Incre
            files, so they are finished even if the archive is lost meanwhile.
 Invariant: one keyspace's cuts are in memory at a time, and its failure does not keep the others from theirs.
 Invariant: only the applier that the cluster names changes it. Another waits until that one falls silent.
+Invariant: one that has just started replaces an applier at once, as its own predecessor, but never a promotion.
 """
 
 from __future__ import annotations
@@ -53,6 +54,7 @@ POLL_SECONDS = (0.05, 5.0)  # the least and the most
 BUSY_REPORT_SECONDS = 1.0  # while a round lasts
 REPORT_SECONDS = 10.0
 SILENT_SECONDS = 30.0  # before a waiting applier takes over
+PROMOTION = "promotion-"  # begins the id of the applier that a promotion runs
 ATTEMPTS_MAX = 3  # at one cut, each with a higher revision
 ARCHIVE_ERRORS = (StoreError, BackupDamaged, KeyMismatch, NotRestorable, Refused, ScratchFailed, OSError)
 
@@ -75,10 +77,10 @@ class Link:
 class Applier:
     """For a cluster whose role is standby."""
 
-    def __init__(self, link: Link) -> None:
+    def __init__(self, link: Link, *, promotes: bool = False) -> None:
         self._link = link
         self._ledger = link.ledger
-        self._id = secrets.token_hex(8)
+        self._id = (PROMOTION if promotes else "") + secrets.token_hex(8)
         self._now = asyncio.get_running_loop().time
         self._report = Following(applier=self._id, location="")  # the next report to the cluster
         self._reported_at = 0.0
@@ -116,17 +118,19 @@ class Applier:
     async def run(self) -> None:
         """Until the cluster is active. Failures are logged and reported to the cluster, and the round is repeated."""
         ledger, logged = self._ledger, ""
-        heard, heard_at = ledger.turn, self._now() - SILENT_SECONDS  # at its start, it displaces any other
+        heard, heard_at = ledger.turn, self._now()
         while True:
             problems: list[str] = []
             try:
                 await ledger.read()
                 if ledger.role != "standby" and ledger.role != "promoting":
                     return
-                if ledger.turn != heard and self._report.location:
+                if ledger.turn != heard:
                     heard, heard_at = ledger.turn, self._now()
                 holder = ledger.following.applier if ledger.following else None
-                if holder == "" or (holder not in (None, self._id) and self._now() >= heard_at + SILENT_SECONDS):
+                succeeds = not self._report.location and not (holder or "").startswith(PROMOTION)
+                is_silent = self._now() >= heard_at + SILENT_SECONDS
+                if holder == "" or (holder not in (None, self._id) and (succeeds or is_silent)):
                     await self.take_over()
                     holder = self._id
                 problems = await self.round() if holder == self._id else ["waiting for another applier or a promotion"]

@@ -178,7 +178,7 @@ class Promotion:
     # -- the last cuts
 
     async def _leave_standby(self) -> None:
-        applier = Applier(self._link)
+        applier = Applier(self._link, promotes=True)
         await self._displace(applier)
         try:
             await self._catch_up(applier)

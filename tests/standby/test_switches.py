@@ -16,6 +16,7 @@ from kvstore.admin.sites import SiteAdmin
 from kvstore.base.errors import KVError, Unavailable
 from kvstore.client import SyncClient
 from kvstore.recipes import Lock
+from kvstore.standby.promotion import Promotion
 from kvstore.standby.source import Source
 from kvstore.testing.polling import eventually, until
 from tests.archive.follower_process import ROOT, contents
@@ -330,6 +331,29 @@ def test_a_site_with_a_separate_history_is_promoted_only_with_the_other_sites_wr
     eventually(lambda: (old.status()["following"] or {}).get("archive"))
     assert old.promote()["complete"]
     assert old("get", "key").stdout.strip() == "new"
+
+
+def test_an_applier_that_starts_during_a_promotion_leaves_it_alone(site, monkeypatch):  # noqa: F811
+    old, new = site("a"), site("b")
+    old("put", "key", "old")
+    service, catch_up = new.standby_follow(), Promotion._catch_up
+    new.await_cuts(old.cut())
+    end(service)
+    old("put", "key", "last")
+    old.demote()
+
+    def start_applier():
+        earlier = Path("b.log").read_text()
+        new.standby_follow()
+        eventually(lambda: Path("b.log").read_text() != earlier, seconds=60)
+
+    async def beside_a_new_applier(self, applier):
+        start_applier()
+        await catch_up(self, applier)
+
+    monkeypatch.setattr(Promotion, "_catch_up", beside_a_new_applier)
+    assert new.promote()["complete"]
+    assert new("get", "key").stdout.strip() == "last"
 
 
 def test_an_unreadable_related_history_stops_only_an_unforced_promotion(site, monkeypatch):  # noqa: F811
