@@ -2,6 +2,7 @@
 
 import asyncio
 import gc
+from concurrent.futures import ThreadPoolExecutor, wait
 from contextlib import suppress
 from dataclasses import dataclass
 from unittest import mock
@@ -13,6 +14,7 @@ from kvstore.client import Compacted, Invalid, Watch
 from kvstore.runs import store, streams, transitions
 from kvstore.runs.keys import RunKeys
 from kvstore.runs.limits import STREAMS_MAX
+from kvstore.runs.records import Emitted
 from kvstore.workflows import (
     Cancelled,
     CodecError,
@@ -376,6 +378,18 @@ async def test_many_values_are_batched_with_a_bounded_backlog_and_never_loaded_a
     await kv.delete(RunKeys(run_id).chunk("out", 500))
     with pytest.raises(UnreadableRecord, match="from 1 to 500"):
         await read(runs, run_id)
+
+
+def test_a_run_that_wakes_at_once_finds_the_value_that_woke_it():
+    pending, rounds = emissions.Emissions(0, RunKeys("run"), {}, {}), []
+    with ThreadPoolExecutor(1) as loop:
+
+        def wake():
+            rounds.append(loop.submit(pending.from_steps))
+            wait(rounds, timeout=0.1)
+
+        pending.offer("out", Emitted(b"token", "1", 1), lambda: True, wake)
+    assert [len(one.result()) for one in rounds] == [1]
 
 
 @simulated

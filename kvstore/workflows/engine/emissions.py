@@ -126,9 +126,10 @@ class Emissions:
                 self._beats[step] = len(self._offered), heartbeat
 
     def from_steps(self) -> list[Transition]:
-        if not (self._offered or self._beats):
-            return []
+        """Invariant: only the first offer wakes the run, so this looks under the lock, where that offer is complete."""
         offered, beats = self._take()
+        if not (offered or beats):
+            return []
         plans, start = [], 0
         for step, (end, heartbeat) in beats.items():
             plans += self._append(offered[start:end])
