@@ -4,13 +4,21 @@ from __future__ import annotations
 
 import asyncio
 import signal
-from collections.abc import Generator
-from types import FrameType
+from collections import Counter
+from collections.abc import Generator, Iterator
+from types import CoroutineType, FrameType
 
 import pytest
 from pytest_timeout import Settings
 
 SETTINGS = pytest.StashKey[Settings]()
+
+
+def _awaits(coroutine: object) -> Iterator[str]:
+    """Where a task waits, from its outermost call inwards."""
+    while isinstance(coroutine, CoroutineType) and (frame := coroutine.cr_frame) is not None:
+        yield f"{coroutine.__qualname__}:{frame.f_lineno}"
+        coroutine = coroutine.cr_await
 
 
 @pytest.hookimpl(wrapper=True)
@@ -30,7 +38,10 @@ def pytest_timeout_set_timer(item: pytest.Item, settings: Settings) -> Generator
                 tasks = asyncio.all_tasks()
             except RuntimeError:  # no loop is running
                 raise failure from None
-            raise SystemExit("\n".join([f"{failure} Pending tasks:", *map(repr, tasks)])) from None
+            waits = Counter(" > ".join(_awaits(task.get_coro())) for task in tasks)
+            own_first = sorted(waits, key=lambda chain: not chain.startswith("test_"))
+            lines = [f"{waits[chain]} x {chain}" for chain in own_first]
+            raise SystemExit("\n".join([f"{failure} Pending tasks:", *lines])) from None
 
     signal.signal(signal.SIGALRM, on_alarm)
     signal.setitimer(signal.ITIMER_REAL, settings.timeout, settings.timeout)  # the cleanup after a timeout may hang too
