@@ -129,9 +129,12 @@ async def test_a_copy_finds_an_original_that_has_moved_or_that_runs_an_older_rel
     cluster._addresses["n2"] = new = f"127.0.0.1:{free_port()}"
     await restart(cluster)
     await copies[0].is_refused(f"already running at {new}")
-    await until(
-        lambda: all(one.admin.local_records().named("n2").record.address == new for one in cluster.nodes.values())
-    )
+
+    def knows_the_move(node):
+        records = node.admin.local_records()  # None during an election
+        return records is not None and records.named("n2").record.address == new
+
+    await until(lambda: all(map(knows_the_move, cluster.nodes.values())))
     for node in cluster.nodes.values():
         for operation in ("whereabouts", "note_duplicate"):
             del node.admin.dispatcher._handlers[operation]
