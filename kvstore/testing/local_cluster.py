@@ -84,15 +84,24 @@ class LocalCluster:
         return self
 
     async def _start_all(self, ports: Mapping[str, FreePort]) -> None:
-        """Start all nodes concurrently. If one fails, cancel the others before raising."""
-        starts = [asyncio.ensure_future(self._start(name, port)) for name, port in ports.items()]
+        """Start all nodes concurrently. If one fails, cancel the others before raising.
+
+        Invariant: only its node closes a port that was handed over. uvloop aborts the process if a descriptor that it
+        watches is closed and reused.
+        """
+        unused = dict(ports)
+
+        async def start_one(name: str) -> None:
+            await self._start(name, unused.pop(name))
+
+        starts = [asyncio.ensure_future(start_one(name)) for name in ports]
         try:
             await asyncio.gather(*starts)
         except BaseException:
             for start in starts:
                 start.cancel()
             await asyncio.gather(*starts, return_exceptions=True)
-            for port in ports.values():
+            for port in unused.values():
                 port.close()  # of a start that was cancelled before it began
             raise
 

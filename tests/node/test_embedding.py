@@ -18,7 +18,9 @@ import pytest
 
 from kvstore.base.errors import StartRefused
 from kvstore.host.lifecycle import Lifecycle
+from kvstore.node import Node
 from kvstore.testing import LocalCluster, ThreadedCluster
+from kvstore.testing.polling import until
 from tests.node.serving import FAST, running, url
 
 
@@ -88,6 +90,33 @@ async def test_cancelled_start_leaves_nothing_behind() -> None:
         with pytest.raises(asyncio.CancelledError):
             await entering
     await _nothing_left(before, set())
+
+
+async def test_a_cancelled_start_closes_no_socket_of_a_running_node(monkeypatch):
+    """The loop would go on watching the descriptor, and uvloop aborts the process once a connection reuses it."""
+    start, kill, descriptors = Node.start, Node.kill, []
+
+    async def start_or_stall(node):
+        await start(node)
+        if node.name != "n1":
+            try:
+                await asyncio.Event().wait()
+            finally:
+                await kill(node)
+
+    async def note_and_kill(node):
+        descriptors.append(node._datagrams.fileno())
+        await kill(node)
+
+    monkeypatch.setattr(Node, "start", start_or_stall)
+    monkeypatch.setattr(Node, "kill", note_and_kill)
+    cluster = LocalCluster(nodes=3, **FAST)
+    entering = asyncio.ensure_future(cluster.__aenter__())
+    await until(lambda: cluster.nodes)
+    entering.cancel()
+    with pytest.raises(asyncio.CancelledError):
+        await entering
+    assert len(descriptors) == 1 and descriptors[0] >= 0
 
 
 async def test_the_disk_answers_a_start_that_was_cancelled(monkeypatch: pytest.MonkeyPatch) -> None:
