@@ -4,6 +4,7 @@ import json
 import mmap
 import os
 import re
+import urllib.error
 import urllib.request
 
 import msgspec
@@ -110,8 +111,12 @@ def rest(cluster, name, method, path, body=None, **headers):
         body, headers = json.dumps(body).encode(), {"Content-Type": "application/json", **headers}
     headers = {header.replace("_", "-"): value for header, value in headers.items()}
     request = urllib.request.Request(f"http://{cluster.address(name)}/v1/{path}", body, headers, method=method)
-    with urllib.request.build_opener(urllib.request.ProxyHandler({})).open(request, timeout=60) as response:
-        return response.read()
+    try:
+        with urllib.request.build_opener(urllib.request.ProxyHandler({})).open(request, timeout=60) as response:
+            return response.read()
+    except urllib.error.HTTPError as error:
+        error.add_note(error.fp.peek().decode(errors="replace"))
+        raise
 
 
 def shard_of(cluster, keyspace):

@@ -36,9 +36,9 @@ def findings(cluster, name):
 
 
 @contextlib.asynccontextmanager
-async def holding_a_key(nodes):
+async def holding_a_key(nodes, **settings):
     """Yields the cluster, a client, the nodes' names with the leader's first, and a text in the flushed value."""
-    async with LocalCluster(nodes=nodes, **SETTINGS) as cluster, cluster.client(timeout=30) as kv:
+    async with LocalCluster(nodes=nodes, **SETTINGS, **settings) as cluster, cluster.client(timeout=30) as kv:
         text = marker()
         await kv.put("key", text)
         leader = await cluster.leader(SHARD)
@@ -79,6 +79,18 @@ async def test_a_replica_keeps_its_data_and_its_vote_while_another_is_down(met_b
         assert replica_on(cluster, damaged) is replica and await cluster.leader(SHARD) == intact
         await cluster.start(down)
         await repaired(cluster, [damaged], meanwhile=lambda: can_vote(replica_on(cluster, intact)))
+
+
+async def test_a_split_waits_for_a_voter_that_has_not_answered_the_new_leader_yet(monkeypatch):
+    async with holding_a_key(3, election_ms=5_000) as (cluster, kv, (damaged, intact, late), text):
+        with monkeypatch.context() as patch:
+            patch.setattr(cluster.nodes[late].host.core, "on_messages", lambda *_: None)
+            await kv.put("other", "value")  # `late` lags, so it is not the next leader
+            flip(cluster.folder / damaged, text)
+            assert await kv.get("key") == text
+            splitting = asyncio.create_task(cluster.nodes[intact].admin.split(SHARD, b"z"))
+            await asyncio.wait([splitting], timeout=0.3)
+        assert (await splitting)["child"]
 
 
 async def test_two_damaged_replicas_are_rebuilt_one_after_the_other():

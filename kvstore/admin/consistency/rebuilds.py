@@ -108,11 +108,21 @@ class RebuildChecks:
                 reply = await self._at_node(node, calls.has_damage(shard=shard))
             except KVError:
                 continue
-            if reply.damaged:
+            if reply.damaged and not await self._may_spare_soon(shard, peer):
                 raise Conflict(
                     f"shard {shard} cannot be split until its damaged replica on {environment.name_of(node)} "
                     "is repaired; run `kvctl doctor`"
                 )
+
+    async def _may_spare_soon(self, shard: int, replica: int) -> bool:
+        """A new leader has heard from only some voters, so the others get an election timeout to answer."""
+        host = self._host
+        try:
+            async with asyncio.timeout(host.environment.config.election_ms / 1_000):
+                await host.until(lambda: self._may_spare(host.led(shard), replica))
+        except TimeoutError:
+            return False
+        return True
 
     def _may_spare(self, leader: Replica, replica: int) -> bool:
         """Whether the other voters are a majority that follows the log."""
