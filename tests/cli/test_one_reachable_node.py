@@ -6,6 +6,7 @@ import socket
 import msgspec
 import pytest
 
+from kvstore.base.ids import META_SHARD
 from kvstore.remote.rest import Rest
 from kvstore.testing import ProcessCluster, ThreadedCluster
 from kvstore.testing.polling import eventually, until
@@ -45,6 +46,8 @@ def test_a_secured_cluster(tmp_path, monkeypatch, caplog):
         (tmp_path / name).write_bytes(data)
     (tmp_path / "root").write_text("root-token-for-tests")
     with ThreadedCluster(root_tokens=("root-token-for-tests",), **{one: tmp_path / one for one in files}) as cluster:
+        # A new cluster spreads its leaders, and a shard has none during the transfer.
+        eventually(lambda: cluster.leader(META_SHARD) != cluster.leader())
         entry = next(name for name in cluster.nodes if name != cluster.leader())
         ctl = Kvctl(cluster.address(entry))
         root, monitor, shop = (("--ca-file", "tls_ca", "--token-file", name) for name in ("root", "monitor", "shop"))
