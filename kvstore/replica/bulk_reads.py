@@ -7,6 +7,7 @@ A read of the past must first go through all later history, a part at a time. It
 sent it again for each part, every part would wait for apply, and under bulk writes history would grow faster.
 
 Invariant: `cost` is exactly the sum over the queued reads.
+Invariant: reads of changes fill a window of their own, so scans and watches cannot have each other shed.
 Invariant: frames take turns only while they hold less than HELD_BYTES_MAX of results. Then the first runs to its end,
            or until its reply is full.
 """
@@ -20,7 +21,7 @@ import msgspec
 
 from kvstore.base.errors import Code
 from kvstore.base.limits import COST_BYTES, FRAME_COST_MAX, STREAM_REPLY_BYTES_MAX
-from kvstore.operations import GetAt, Page, ReadOperation, Result, encode, traits
+from kvstore.operations import GetAt, Page, ReadChanges, ReadOperation, Result, encode, traits
 from kvstore.operations.etcd import Range, Ranged
 from kvstore.operations.snapshots import ScanAt
 from kvstore.replica.admission import Admission
@@ -40,6 +41,17 @@ def is_bulk(request: ReadRequest) -> bool:
     return request.cost > len(request.operations) + RANGE_COST_MAX
 
 
+def lacks_no_change(request: ReadRequest, revision: int) -> bool:
+    """Whether the frame asks for one range's changes, and a shard at this revision can answer without its history.
+
+    Watches open with such a read, and check with it that their shard is reachable.
+    """
+    match request.operations:
+        case [ReadChanges(pieces=[(_, reached)])]:
+            return not 0 <= reached < revision
+    return False
+
+
 def is_unfinished(request: ReadRequest, results: Sequence[Result]) -> bool:
     """Whether the frame reads only the past, and one of its reads needs more history. Other reads should not wait
     for that."""
@@ -50,6 +62,7 @@ def is_unfinished(request: ReadRequest, results: Sequence[Result]) -> bool:
 class BulkRead(msgspec.Struct, gc=False, eq=False):
     request: ReadRequest
     age_ms: int  # of a stale read's data when it entered the queue
+    reads_changes: bool  # a request that is refused or expires forgets its operations
     results: list[Result] = []
     size: int = 0  # of the results, encoded
     steps: int = 0
@@ -57,23 +70,28 @@ class BulkRead(msgspec.Struct, gc=False, eq=False):
 
 
 class BulkReads:
-    __slots__ = ("_environment", "_held", "admission", "cost", "queue")
+    __slots__ = ("_changes_cost", "_environment", "_held", "admission", "cost", "queue")
 
     def __init__(self, environment: Environment) -> None:
         self._environment = environment
         self.admission = Admission()
         self.cost = 0
+        self._changes_cost = 0  # the part of `cost` that reads changes
         self._held = 0  # bytes
         self.queue: deque[BulkRead] = deque()
 
-    @property
-    def has_room(self) -> bool:
-        return self.admission.admits(self.cost)
+    def has_room(self, request: ReadRequest) -> bool:
+        return self.admission.admits(self._changes_cost if _reads_changes(request) else self.cost - self._changes_cost)
 
     def add(self, request: ReadRequest, age_ms: int) -> None:
-        self.queue.append(BulkRead(request, age_ms))
+        self.queue.append(read := BulkRead(request, age_ms, _reads_changes(request)))
         request.cost = min(request.cost, FRAME_COST_MAX)  # frames take turns, so a long one must not fill the window
-        self.cost += request.cost
+        self._count(read, request.cost)
+
+    def _count(self, read: BulkRead, cost: int) -> None:
+        self.cost += cost
+        if read.reads_changes:
+            self._changes_cost += cost
 
     def step(
         self,
@@ -122,13 +140,15 @@ class BulkReads:
         return results
 
     def _pop(self) -> None:
-        self._held -= self.queue[0].size
-        request, now_ms = self.queue.popleft().request, self._environment.clock.boot_ms()
-        self.cost -= request.cost
+        read = self.queue.popleft()
+        request, now_ms = read.request, self._environment.clock.boot_ms()
+        self._held -= read.size
+        self._count(read, -request.cost)
         self.admission.on_done(request.cost, waited_ms=now_ms - request.arrived_ms, now_ms=now_ms)
 
     def refuse_all(self, code: Code, message: str) -> None:
-        queue, self.queue, self.cost, self._held = self.queue, deque(), 0, 0
+        queue, self.queue = self.queue, deque()
+        self.cost = self._changes_cost = self._held = 0
         for one in queue:
             one.request.answer(refusal(one.request.frame_id, code, message))
 
@@ -140,6 +160,10 @@ def _next_part(operations: Sequence[ReadOperation], first: int) -> Sequence[Read
         if traits.cost((operation,)) > 1:
             return part[: count or 1]
     return part
+
+
+def _reads_changes(request: ReadRequest) -> bool:
+    return type(request.operations[0]) is ReadChanges
 
 
 def _reads_past(operation: ReadOperation) -> bool:

@@ -19,7 +19,7 @@ from kvstore.base.errors import Code, DamagedRecord, TooLarge
 from kvstore.base.limits import SLICE_SECONDS
 from kvstore.operations import Get, ReadOperation, Result, traits
 from kvstore.operations.etcd import ANY_STALENESS, NestedTxn, Range
-from kvstore.replica.bulk_reads import BulkRead, is_bulk, is_unfinished
+from kvstore.replica.bulk_reads import BulkRead, is_bulk, is_unfinished, lacks_no_change
 from kvstore.replica.direct_reads import refuse_damaged
 from kvstore.replica.frames import check_features
 from kvstore.replica.read_queue import Round
@@ -214,13 +214,16 @@ def _serve(replica: Replica, request: ReadRequest, age_ms: int = 0) -> None:
         results = _read(replica, request, request.operations)
         if isinstance(results, Refused):
             request.answer(results)
-        elif is_unfinished(request, results) and replica.bulk_reads.has_room:
+        elif is_unfinished(request, results) and replica.bulk_reads.has_room(request):
             replica.bulk_reads.add(request, age_ms)
         else:
             assert state is not None
             environment.metrics.keyspace_cost[state.descriptor.keyspace] += request.cost
             _answer_read(replica, request, results, age_ms, may_wait=True)
-    elif not replica.bulk_reads.has_room:
+    elif lacks_no_change(request, state.revision):
+        request.cost = 1  # it was assumed to fill a page
+        _serve(replica, request, age_ms)
+    elif not replica.bulk_reads.has_room(request):
         _shed_read(replica, request)
     else:
         replica.bulk_reads.add(request, age_ms)

@@ -7,13 +7,14 @@ import pytest
 from kvstore.base.config import ReadMode
 from kvstore.base.errors import Code
 from kvstore.base.limits import SLICE_SECONDS
-from kvstore.operations import Count, Get, Scan
+from kvstore.operations import Count, Get, ReadChanges, Scan
 from kvstore.state.shard import ShardState
 from kvstore.wire.stream import LINEARIZABLE, Results
 from tests.host.reads import read
 from tests.replica.world import FIRST_MORE, World, simulated
 
 SCAN = Scan(0, b"", b"")
+REPLAY = ReadChanges(0, b"", [(b"", 0)], b"")
 
 
 async def slow_scans(world, monkeypatch):
@@ -74,6 +75,19 @@ async def test_scans_beyond_the_window_are_shed_and_gets_are_not(monkeypatch):
         assert {getattr(answer, "code", None) for answer in scans} == {None, Code.OVERLOADED}
         assert isinstance(get, Results)
         assert node.environment.metrics.keyspace_shed[node.replica.state.descriptor.keyspace] > 0
+
+
+@pytest.mark.parametrize(("flood", "other"), [(SCAN, REPLAY), (REPLAY, SCAN)], ids=["scans", "replays"])
+def test_scans_and_replays_do_not_take_each_others_room(flood, other, monkeypatch):
+    @simulated
+    async def scenario():
+        async with World(nodes=1) as world:
+            node, _ = await slow_scans(world, monkeypatch)
+            for _ in range(2):  # the first round must return all of its room
+                first, *_, last, passed = await asyncio.gather(*[read(node, one) for one in [*[flood] * 400, other]])
+                assert (type(first), last.code, type(passed)) == (Results, Code.OVERLOADED, Results)
+
+    scenario()
 
 
 @pytest.mark.parametrize("event", ["frozen", "stopped"])

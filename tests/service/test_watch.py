@@ -6,9 +6,11 @@ from itertools import permutations
 import pytest
 
 from jepsen.sim import cluster as sim_cluster
-from kvstore.base.errors import Code
+from kvstore.base.errors import Code, Overloaded
 from kvstore.base.resume_token import decode_token, encode_token
+from kvstore.replica.bulk_reads import BulkReads
 from kvstore.service.watch import hub
+from kvstore.service.watch.retry import SILENCE_SECONDS
 from kvstore.service.watch.source import Source
 from kvstore.service.watch.watcher import WATCH_BYTES
 from kvstore.wire import stream
@@ -203,3 +205,20 @@ def test_a_new_watch_of_a_busy_shard_needs_no_catching_up(monkeypatch):
         assert not any(machine.node.metrics.watch_catchups for machine in world.cluster.machines.values())
 
     run(scenario, nodes=3)
+
+
+def test_watches_that_lack_no_change_open_and_last_while_bulk_reads_are_shed(monkeypatch):
+    async def scenario(world):
+        names = world.cluster.names
+        assert len(world.replicas()) < len(names)  # so one node polls the leader
+        await world.kv.put("before", b"")
+        readers = [await world.watch(node) for node in names]
+        monkeypatch.setattr(BulkReads, "has_room", lambda self, request: False)
+        with pytest.raises(Overloaded):
+            await world.kv.scan_page(timeout=2 * SILENCE_SECONDS)
+        readers += [await world.watch(node) for node in names]
+        revision = await world.kv.put("k", b"")
+        await asyncio.sleep(0.5)
+        assert [reader.by_key() for reader in readers] == [[(b"k", revision)]] * len(readers)
+
+    run(scenario, nodes=4)
