@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import concurrent.futures
-import dataclasses
 import functools
 import inspect
 import math
@@ -79,22 +78,8 @@ class Attempt:
             layouts=call.layouts,
         )
         self._kept = last if last and last.status == "waiting" and last.value is not None else None  # see `_keep`
-        run = journal.run
-        key = digest(run, call.position, call.name)
-        self._progress = AttemptProgress(journal, call.position, key, stopping, call.future)
-        self._context = RunContext(
-            run.id,
-            run.name,
-            key,
-            number,
-            step=call.name,
-            threaded=self._step.threaded,
-            progress=AttemptState() if self._step.transactional else self._progress,
-            _kv=lambda: step_clients.for_step(journal.kv),
-            payloads=journal.payloads,
-            publisher=self._publish,
-            emitter=self._emit,
-        )
+        self._key = digest(journal.run, call.position, call.name)
+        self._progress = AttemptProgress(journal, call.position, self._key, stopping, call.future)
         self._variables = call.variables
         self._span: Any = None
         self._withheld: Withheld | None = None  # from the last call of a transactional step's function
@@ -246,7 +231,6 @@ class Attempt:
             raise _CancelArrived
         limit = (self._step.timeout or TRANSACTION_SECONDS) + READ_SLACK_SECONDS
         withheld = self._withheld = Withheld(journal.emissions, self._entry.position, self._entry.attempts)
-        self._context = dataclasses.replace(self._context, emitter=withheld.offer)
         try:  # the step may cancel its task, which must not be the execution's
             entry = journal.ordered(await spawn(self._invoke(limit, txn)))
         except asyncio.CancelledError as error:
@@ -269,6 +253,23 @@ class Attempt:
         await asyncio.sleep(journal.kv.random.uniform(0.1, 0.5))
         return None
 
+    def _new_context(self) -> RunContext:
+        """Invariant: the attempt does not keep its context. That cycle would keep the whole run after its end."""
+        journal = self._journal
+        return RunContext(
+            journal.run.id,
+            journal.run.name,
+            self._key,
+            self._entry.attempts,
+            step=self._entry.name,
+            threaded=self._step.threaded,
+            progress=AttemptState() if self._step.transactional else self._progress,
+            _kv=lambda: step_clients.for_step(journal.kv),
+            payloads=journal.payloads,
+            publisher=self._publish,
+            emitter=self._emit if self._withheld is None else self._withheld.offer,
+        )
+
     async def _invoke(self, limit: float | None, *first: Transaction) -> Entry:
         if not self._step.threaded:
             await self._supervisor.let_loop_run()
@@ -281,9 +282,9 @@ class Attempt:
 
         start, punctual = self._supervisor.threads.start, bool(step.limit and step.limit.starts)
         previous, progress, timeout, task = CURRENT.get(), self._progress, None, asyncio.current_task()
-        CURRENT.set(self._context)
+        CURRENT.set(context := self._new_context())
         try:
-            on_loop, on_thread = self._hook()
+            on_loop, on_thread = self._hook(context)
             work = functools.partial(self._on_thread, call, on_thread)
             with self._supervisor.watch(self._journal, step.name):
                 async with on_loop:
@@ -298,7 +299,7 @@ class Attempt:
                                 else:
                                     result = await (thread if on_thread is _NOTHING else self._hooked(thread, timeout))
                                 if inspect.isawaitable(result):
-                                    result = await (result if on_thread is _NOTHING else self._in_hook(result))
+                                    result = await (result if on_thread is _NOTHING else self._in_hook(result, context))
                         self._require_wanted(None if on_loop is _NOTHING else result)
                     finally:
                         self._leaving_hook = on_loop is not _NOTHING
@@ -320,7 +321,7 @@ class Attempt:
             ) from error
         finally:
             progress.end()
-            if CURRENT.get() is self._context:
+            if CURRENT.get() is context:
                 CURRENT.set(previous)
         # Invariant: a result that would change is stored all the same, so that the step is not repeated.
         payloads = self._journal.payloads
@@ -355,10 +356,10 @@ class Attempt:
         finally:
             thread.cancel()
 
-    async def _in_hook(self, work: Awaitable[Any]) -> Any:
+    async def _in_hook(self, work: Awaitable[Any], context: RunContext) -> Any:
         """A plain function has returned this, as a decorator of an async one does. Its thread has left the hook."""
         assert self._supervisor.around_step is not None
-        async with hooks.Entered(self._supervisor.around_step(self._context)):
+        async with hooks.Entered(self._supervisor.around_step(context)):
             result = await work
             self._require_wanted(result)
             return result
@@ -371,11 +372,11 @@ class Attempt:
         if result is not None and not inspect.isawaitable(result):  # the hook may yet change it, so this is a trial
             self._step.signature.encode_result(result, self._journal.payloads)
 
-    def _hook(self) -> tuple[AbstractAsyncContextManager[object], AbstractContextManager[object]]:
+    def _hook(self, context: RunContext) -> tuple[AbstractAsyncContextManager[object], AbstractContextManager[object]]:
         """What to enter on the event loop, and what on the step's thread."""
         if (around := self._supervisor.around_step) is None:
             return _NOTHING, _NOTHING
-        manager = around(self._context)
+        manager = around(context)
         if self._step.threaded and isinstance(manager, AbstractContextManager):
             return _NOTHING, hooks.Entered(manager)
         return hooks.Entered(manager), _NOTHING

@@ -110,18 +110,17 @@ class Supervisor:
         """Call a function that runs workflow code, which needs a thread without a current task."""
         loop = asyncio.get_running_loop()
         future = loop.create_future()
-
-        def call() -> None:
-            if rest := self.watchdog.rest():
-                loop.call_later(rest, call)
-            elif not future.cancelled():
-                try:
-                    future.set_result(function())
-                except Exception as error:
-                    future.set_exception(error)
-
-        loop.call_soon(call)
+        loop.call_soon(self._call_after_rest, function, future)
         return future
+
+    def _call_after_rest(self, function: Callable[[], T], future: asyncio.Future[T]) -> None:
+        if rest := self.watchdog.rest():
+            future.get_loop().call_later(rest, self._call_after_rest, function, future)
+        elif not future.cancelled():
+            try:
+                future.set_result(function())
+            except Exception as error:
+                future.set_exception(error)
 
     def watch(self, journal: Journal, step: str = "") -> Suspect:
         """Enter this around user code that runs on the event loop."""
