@@ -83,8 +83,9 @@ class Attempt:
         self._variables = call.variables
         self._span: Any = None
         self._withheld: Withheld | None = None  # from the last call of a transactional step's function
-        self._thread = concurrent.futures.Future[None]()  # running while a thread is inside the step
-        self._committing = concurrent.futures.Future[None]()  # either that thread starts it, or the loop cancels it
+        if self._step.threaded:
+            self._thread = concurrent.futures.Future[None]()  # running while a thread is inside the step
+            self._committing = concurrent.futures.Future[None]()  # either that thread starts it, or the loop cancels it
         self._leaving_hook = False  # on the event loop
         self._expiry: TimeoutError | None = None  # a timeout that has left the step as a cancellation
         self._awaited: asyncio.Future[Entry] | None = call.future  # None once the attempt has ended
@@ -148,7 +149,7 @@ class Attempt:
 
     def after_thread(self, callback: Callable[[], object], limit: float | None) -> None:
         """Call this once the attempt has ended. `callback` runs when no thread is inside the step, or after `limit`."""
-        if self._thread.cancel() or self._thread.done():
+        if not self._step.threaded or self._thread.cancel() or self._thread.done():
             callback()
         else:
             returned = asyncio.wait([asyncio.wrap_future(self._thread)], timeout=limit)

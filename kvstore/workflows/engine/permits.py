@@ -67,6 +67,8 @@ class Permits:
         return (entry and entry.due_at) or call.time
 
     def expire(self) -> None:
+        if not self._refusals:
+            return
         now, wake = self._journal.now(), self._journal.wake
         self._refusals = {name: one for name, one in self._refusals.items() if one.until > now and one.wake == wake}
 

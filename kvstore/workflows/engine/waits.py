@@ -64,7 +64,10 @@ class Waits:
 
     def end_due(self, until: Callable[[WorkflowCall], float], deliver: Callable[[WorkflowCall, Entry], None]) -> bool:
         """End each wait that was over by its `until`. Returns whether another call may end more."""
-        now, self.needs_inbox, self._signal_found = self._journal.now(), False, False
+        self.needs_inbox = self._signal_found = False
+        if not self.calls:
+            return False
+        now = self._journal.now()
         ends = {call: end for call in self.calls if (end := self.end_of(call, now))}
         due = sorted((one for one in ends if ends[one].time <= until(one)), key=lambda one: ends[one].time)
         for call in due:
