@@ -16,7 +16,7 @@
 ## make saga          10,000 order sagas while workers and nodes fail; SAGA_ARGS='--runs 1000' is shorter
 ## make bugs          plant known bugs one at a time, and find a seed that exposes each
 ## make compose-test  inject faults into the containers (needs Docker with compose)
-## make bench         the benchmarks (70 minutes, needs h2load); BENCH_ARGS takes subjects, --quick or --publish
+## make bench         the benchmarks (80 minutes, needs h2load); BENCH_ARGS takes subjects, --quick or --publish
 ## make cost          count the bytecodes of each operation, and compare them with the budget
 ## make scale         measure more shards, nodes and clients (2 minutes)
 ## make load          benchmark the running cluster; LOAD_ARGS goes to kvctl bench

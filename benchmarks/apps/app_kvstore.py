@@ -1,9 +1,15 @@
-"""A kvstore worker and its callers. The arguments are the endpoints and, for runs without eager start, `queued`."""
+"""A kvstore worker and its callers. The arguments are the endpoints and any of these modes:
+
+queued   runs have no eager start
+strict   the worker is strict
+models   the steps pass on a pydantic model instead of an integer
+"""
 
 from __future__ import annotations
 
 import sys
 from datetime import timedelta
+from typing import Any
 
 import uvloop
 
@@ -30,13 +36,17 @@ async def sleeper() -> None:
     await sleep(timedelta(days=30))
 
 
-async def main(endpoints: str, mode: str = "eager") -> None:
+async def main(endpoints: str, *modes: str) -> None:
+    measured = three_steps
+    if "models" in modes:
+        from benchmarks.apps.orders import three_order_steps as measured
+    options: dict[str, Any] = {"strict": True} if "strict" in modes else {}  # older releases lack the argument
     kv = Client(endpoints.split(","))
-    async with kv, Worker(kv, [three_steps, sleeper], concurrency=load.CALLERS_MAX) as worker:
-        runs = Workflows(kv) if mode == "queued" else worker.runs
+    async with kv, Worker(kv, [measured, sleeper], concurrency=load.CALLERS_MAX, **options) as worker:
+        runs = Workflows(kv) if "queued" in modes else worker.runs
 
         async def execute(run_id: str, number: int) -> object:
-            return await runs.result(await runs.start(three_steps, number, id=run_id))
+            return await runs.result(await runs.start(measured, number, id=run_id))
 
         await load.serve(f"kvstore {__version__}", execute)
 

@@ -64,8 +64,8 @@ class Child:
 @contextlib.asynccontextmanager
 async def spawn(log: Path, *command: str | Path, stop: int = signal.SIGKILL, **options: Any) -> AsyncIterator[Child]:
     with log.open("ab") as output:
-        options = {"stdin": PIPE, "stdout": output, "stderr": output, "cwd": log.parent, **options}
-        process = await asyncio.create_subprocess_exec(*command, env=ENVIRONMENT, preexec_fn=tie_to_parent(), **options)
+        options = {"stdin": PIPE, "stdout": output, "stderr": output, "cwd": log.parent, "env": ENVIRONMENT, **options}
+        process = await asyncio.create_subprocess_exec(*command, preexec_fn=tie_to_parent(), **options)
     try:
         yield Child(process, log)
     finally:
@@ -75,12 +75,22 @@ async def spawn(log: Path, *command: str | Path, stop: int = signal.SIGKILL, **o
 
 
 @contextlib.asynccontextmanager
-async def application(system: str, python: str | Path, address: str, folder: Path) -> AsyncIterator[tuple[Child, str]]:
-    """Yield a ready application process and the version of its SDK. `system` is a name, and optionally a mode."""
+async def application(
+    system: str, python: str | Path, address: str, folder: Path, checkout: Path = ROOT
+) -> AsyncIterator[tuple[Child, str]]:
+    """Yield a ready application process and the version of its SDK. `system` is a name, and optionally modes.
+
+    The process imports kvstore from `checkout`.
+    """
     name, *mode = system.lower().split()
     module = f"app_{name}"
     command = (python, "-m", f"{__package__}.{module}", address, *mode)
-    async with spawn(folder / f"{module}.log", *command, cwd=ROOT, stdout=PIPE, limit=RESPONSE_BYTES_MAX) as child:
+    options: dict[str, Any] = {
+        "cwd": checkout,
+        "env": ENVIRONMENT | {"PYTHONPATH": str(ROOT)},
+        "limit": RESPONSE_BYTES_MAX,
+    }
+    async with spawn(folder / f"{module}.log", *command, stdout=PIPE, **options) as child:
         yield child, await child.receive()
 
 
