@@ -60,11 +60,13 @@ class Table(msgspec.Struct):
         self.rows.append([cell if isinstance(cell, str) else number(cell) for cell in cells])
 
     def add_load(self, label: str, ours: Sequence[Sample], theirs: Sequence[Sample] = ()) -> None:
-        def both(figure: str) -> str:
-            return " / ".join(middle(getattr(one, figure) for one in side) for side in (ours, theirs))
+        self.add_pairs(label, ours, theirs, "rate", "p50", "p99", "cpu")
 
-        rates = ratio([one.rate for one in ours], [one.rate for one in theirs])
-        self.add(label, both("rate"), rates, both("p50"), both("p99"), both("cpu"))
+    def add_pairs(self, label: str, ours: Sequence[object], theirs: Sequence[object], *figures: str) -> None:
+        """Both sides' medians of each named attribute. The ratio of the first one follows its pair."""
+        values = [[[getattr(one, figure) for one in side] for side in (ours, theirs)] for figure in figures]
+        first, *others = (" / ".join(map(middle, sides)) for sides in values)
+        self.add(label, first, ratio(*values[0]), *others)
 
     def add_beside_etcd(self, label: str, figures: Mapping[str, Sequence[float]]) -> None:
         """For a table with the columns of BESIDE_ETCD."""

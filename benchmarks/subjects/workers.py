@@ -11,7 +11,7 @@ from typing import NamedTuple
 from benchmarks import clusters
 from benchmarks.apps import servers
 from benchmarks.load import cpu_seconds
-from benchmarks.report import Table, middle, ratio
+from benchmarks.report import Table
 from benchmarks.run import ROOT, Run
 from benchmarks.subjects.integrity import RELEASE, RELEASE_COMMIT
 from kvstore import __version__
@@ -29,14 +29,12 @@ async def measure(run: Run) -> list[Table]:
         sides[modes] = partial(_sample, run, ROOT, __version__, modes)
     samples = await run.alternate(sides, rounds=run.size(6, 1))
     table = Table(["Queued runs", "Runs/s", "Ratio", "Worker CPU, µs", "Server CPU, µs"])
-    for label, *names in (
+    for label, ours, theirs in (
         (f"Integers: {__version__} / {RELEASE}", "", RELEASE),
         ("Integers: strict / default", "strict", ""),
         ("Models: strict / default", "models strict", "models"),
     ):
-        ours, theirs = (list(zip(*samples[name], strict=True)) for name in names)
-        rates, *cpus = (f"{middle(one)} / {middle(other)}" for one, other in zip(ours, theirs, strict=True))
-        table.add(label, rates, ratio(ours[0], theirs[0]), *cpus)
+        table.add_pairs(label, samples[ours], samples[theirs], *Sample._fields)
     return [table]
 
 

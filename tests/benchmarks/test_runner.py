@@ -8,6 +8,7 @@ import pytest
 
 from benchmarks import etcd, h2load, report
 from benchmarks.__main__ import main
+from benchmarks.load import Sample
 from benchmarks.run import ROOT, Run
 from benchmarks.subjects import SUBJECTS
 
@@ -19,6 +20,18 @@ def test_the_page_equals_the_stored_results():
     sections = report.sections(PAGE)
     assert sections == [name for name in SUBJECTS if name in sections]
     assert {path.stem for path in (ROOT / report.PUBLISHED).glob("*.json")} <= set(sections)
+
+
+def test_a_row_has_both_sides_medians_and_the_median_of_the_rounds_ratios():
+    ours = [Sample(100.0, 1.0, 4.0, 20.0), Sample(300.0, 2.0, 5.0, 30.0), Sample(800.0, 3.0, 9.0, 70.0)]
+    theirs = [Sample(rate, 6.0, 8.0, 50.0) for rate in (200.0, 100.0, 400.0)]
+    table = report.Table.of_loads("ours", "theirs")
+    table.add_load("Both", ours, theirs)
+    table.add_load("Alone", ours)
+    assert table.rows == [
+        ["Both", "300 / 200", "2.00 (0.50–3.00)", "2.00 / 6.00", "5.00 / 8.00", "30.0 / 50.0"],
+        ["Alone", "300 / –", "–", "2.00 / –", "5.00 / –", "30.0 / –"],
+    ]
 
 
 def test_a_subject_without_markers_is_refused_before_it_runs(tmp_path, capsys):
