@@ -22,7 +22,7 @@ from kvstore.runs.schedules import RECORDS, ScheduleKeys, StoredSchedule
 from kvstore.runs.views import RunInfo
 from kvstore.workflows.definitions import Catalog, Workflow, served
 from kvstore.workflows.dispatching.membership import Settings
-from kvstore.workflows.dispatching.schedules import Schedules
+from kvstore.workflows.dispatching.schedules import scheduled_run
 from kvstore.workflows.engine.journal import Journal
 from kvstore.workflows.engine.replay import ABANDON, Replay
 from kvstore.workflows.errors import PayloadError, UnreadableRecord, WorkflowError
@@ -30,6 +30,7 @@ from kvstore.workflows.metrics import WorkerMetrics
 from kvstore.workflows.supervision.supervisor import Supervisor
 from kvstore.workflows.supervision.watchdog import RunStuck
 from kvstore.workflows.values.checks import Breach, Checks
+from kvstore.workflows.worker_tasks import now_ms
 
 PROBLEMS_MAX = 10_000
 REASON_CHARACTERS_MAX = 1_000
@@ -145,7 +146,6 @@ class _Checker:
         self._kv = kv
         self._settings = settings
         self._supervisor = supervisor
-        self._schedules = Schedules(kv, settings.catalog, WorkerMetrics(), settings.payloads)
         self._stuck: Counter[Workflow[..., Any]] = Counter()
 
     async def subjects(self) -> AsyncIterator[_Subject]:
@@ -163,7 +163,8 @@ class _Checker:
     async def _check_tick(self, schedule: StoredSchedule, tick: int) -> Finding | None:
         if (arguments := await self._kv.get(ScheduleKeys(schedule.name).input)) is None:
             return None
-        run = self._schedules.run_of(schedule, tick, arguments)
+        settings = self._settings
+        run = scheduled_run(schedule, tick, arguments, settings.catalog, settings.payloads, now=now_ms(self._kv))
         try:
             return await self._rehearse(run, store.Contents(arguments))
         except WorkflowError as error:

@@ -62,22 +62,11 @@ class Schedules:
                 note_skipped(self._metrics, old.run_id(tick), busy, self._catalog[old.definition.workflow])
         else:
             if (arguments := await kv.get(ScheduleKeys(old.name).input)) is not None:
-                start = create(self.run_of(old, tick, arguments), arguments)
+                run = scheduled_run(old, tick, arguments, self._catalog, self._payloads, now=now_ms(kv))
+                start = create(run, arguments)
                 await commit_tick(kv, self._metrics, advance(replace(new, last_tick=tick)), start, tick)
             elif (await kv.txn([guard], [])).failed is None:  # otherwise the schedule has just been deleted
                 raise UnreadableRecord("the schedule's input is missing: create the schedule again")
-
-    def run_of(self, schedule: StoredSchedule, tick: int, arguments: bytes) -> Run:
-        definition = schedule.definition
-        versions = self._catalog[definition.workflow]
-        version = max(versions)  # if none can read the arguments, the run shows why
-        if len(versions) > 1:
-            with suppress(CodecError):
-                accepting = next_version(versions, -1, arguments, self._payloads.reading(noted=definition.noted))
-                version = accepting if accepting in versions else version
-        run = tick_run(schedule.run_id(tick), definition.workflow, version, schedule.seed, tick, now=now_ms(self._kv))
-        run = origins.noted_in(replace(run, noted=definition.noted), definition.origin)
-        return StartOptions(definition.priority, None, definition.tags).apply(run)
 
     async def follow_corrections(self) -> None:
         """A correction of the store's time shifts the real time at which each `fire` key is due, so move them all.
@@ -102,3 +91,19 @@ class Schedules:
                 return
             if (await self._kv.txn([guard], schedules.move(old, new))).failed is None:
                 return
+
+
+def scheduled_run(
+    schedule: StoredSchedule, tick: int, arguments: bytes, catalog: Catalog, payloads: Payloads, *, now: int
+) -> Run:
+    """The run that a tick starts. It gets the highest version that accepts the arguments."""
+    definition = schedule.definition
+    versions = catalog[definition.workflow]
+    version = max(versions)  # if none can read the arguments, the run shows why
+    if len(versions) > 1:
+        with suppress(CodecError):
+            accepting = next_version(versions, -1, arguments, payloads.reading(noted=definition.noted))
+            version = accepting if accepting in versions else version
+    run = tick_run(schedule.run_id(tick), definition.workflow, version, schedule.seed, tick, now=now)
+    run = origins.noted_in(replace(run, noted=definition.noted), definition.origin)
+    return StartOptions(definition.priority, None, definition.tags).apply(run)
