@@ -1,4 +1,4 @@
-"""A teardown that hangs after a failure ends with a timeout, and the run continues."""
+"""A test or a teardown that hangs ends with a timeout, and the run continues."""
 
 import os
 import subprocess
@@ -38,12 +38,38 @@ def test_next():
     pass
 """
 
+WAITING = """
+import asyncio, signal
+
+async def inner():
+    asyncio.get_running_loop().call_soon(signal.raise_signal, signal.SIGALRM)  # once this task waits
+    await asyncio.Event().wait()
+
+async def outer():
+    await inner()
+
+def test_waits():
+    loop = asyncio.new_event_loop()
+    loop.run_until_complete(outer())
+"""
+
+
+def output_of(tests, folder):
+    (folder / "test_hanging.py").write_text(tests)
+    environment = os.environ | {"PYTHONPATH": str(Path(__file__).parents[1]), "PYTEST_DISABLE_PLUGIN_AUTOLOAD": "1"}
+    command = [sys.executable, "-m", "pytest", "-p", "pytest_timeout", "-p", "tests.timeouts", "--timeout", "600"]
+    ended = subprocess.run([*command, "--tb=short"], cwd=folder, env=environment, capture_output=True, text=True)
+    return ended.stdout + ended.stderr
+
 
 @pytest.mark.slow
 def test_a_teardown_after_a_failure_is_bounded(tmp_path):
-    (tmp_path / "test_hanging.py").write_text(HANGING)
-    environment = os.environ | {"PYTHONPATH": str(Path(__file__).parents[1]), "PYTEST_DISABLE_PLUGIN_AUTOLOAD": "1"}
-    command = [sys.executable, "-m", "pytest", "-p", "pytest_timeout", "-p", "tests.timeouts", "--timeout", "600"]
-    ended = subprocess.run([*command, "--tb=short"], cwd=tmp_path, env=environment, capture_output=True, text=True)
-    assert "2 failed, 1 passed, 4 errors" in ended.stdout, ended.stdout + ended.stderr
-    assert "no timer is running" not in ended.stdout
+    output = output_of(HANGING, tmp_path)
+    assert "2 failed, 1 passed, 4 errors" in output, output
+    assert "no timer is running" not in output
+
+
+@pytest.mark.slow
+def test_a_timeout_shows_where_each_task_waits(tmp_path):
+    output = output_of(WAITING, tmp_path)
+    assert "1 x outer:9 > inner:6 > Event.wait:" in output, output

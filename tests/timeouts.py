@@ -5,20 +5,19 @@ from __future__ import annotations
 import asyncio
 import signal
 from collections import Counter
-from collections.abc import Generator, Iterator
-from types import CoroutineType, FrameType
+from collections.abc import Generator
+from types import FrameType
 
 import pytest
 from pytest_timeout import Settings
 
+from jepsen.waits import waiting_frames
+
 SETTINGS = pytest.StashKey[Settings]()
 
 
-def _awaits(coroutine: object) -> Iterator[str]:
-    """Where a task waits, from its outermost call inwards."""
-    while isinstance(coroutine, CoroutineType) and (frame := coroutine.cr_frame) is not None:
-        yield f"{coroutine.__qualname__}:{frame.f_lineno}"
-        coroutine = coroutine.cr_await
+def _place(frame: FrameType) -> str:
+    return f"{frame.f_code.co_qualname}:{frame.f_lineno}"
 
 
 @pytest.hookimpl(wrapper=True)
@@ -38,7 +37,7 @@ def pytest_timeout_set_timer(item: pytest.Item, settings: Settings) -> Generator
                 tasks = asyncio.all_tasks()
             except RuntimeError:  # no loop is running
                 raise failure from None
-            waits = Counter(" > ".join(_awaits(task.get_coro())) for task in tasks)
+            waits = Counter(" > ".join(map(_place, waiting_frames(task))) for task in tasks)
             own_first = sorted(waits, key=lambda chain: not chain.startswith("test_"))
             lines = [f"{waits[chain]} x {chain}" for chain in own_first]
             raise SystemExit("\n".join([f"{failure} Pending tasks:", *lines])) from None

@@ -27,6 +27,7 @@ from jepsen.sim.cluster import SimCluster
 from jepsen.sim.loop import NumberedTask
 from jepsen.sim.simulation import deferred_collection
 from jepsen.sim.threads import virtual_waits
+from jepsen.waits import waiting_frames
 
 T = TypeVar("T")
 
@@ -187,7 +188,7 @@ class _Run(Generic[T]):
 
     def _stuck(self, reason: str) -> Stuck:
         lines = [
-            f"  {task.owner.name}: {_awaits(task)}"
+            f"  {task.owner.name}: {' > '.join(_program_calls(task))}"
             for task in sorted(asyncio.all_tasks(self._loop), key=hash)
             if isinstance(task, NumberedTask) and task.owner and not task.owner.dead and is_program_task(task)
         ]
@@ -222,16 +223,11 @@ def _conditions(seed: int, nodes: int) -> swarm.Swarm:
     )
 
 
-def _awaits(task: asyncio.Task[Any]) -> str:
-    """The chain of coroutines in which the task waits."""
-    places = []
-    work: Any = task.get_coro()
-    while (frame := getattr(work, "cr_frame", None)) is not None:
-        module = frame.f_globals.get("__name__", "")
-        if not module.startswith("jepsen.program."):
-            places.append(f"{module}.{frame.f_code.co_name}:{frame.f_lineno}")
-        work = work.cr_await
-    return " > ".join(places)
+def _program_calls(task: asyncio.Task[Any]) -> Iterator[str]:
+    """Where the task waits, without the simulator's own calls."""
+    for frame in waiting_frames(task):
+        if not (module := frame.f_globals.get("__name__", "")).startswith("jepsen.program."):
+            yield f"{module}.{frame.f_code.co_name}:{frame.f_lineno}"
 
 
 def _loop_is_running() -> bool:
