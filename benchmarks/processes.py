@@ -53,8 +53,9 @@ async def output_of(*command: str | Path, variables: Mapping[str, str] | None = 
     return output.decode()
 
 
-async def kvctl(endpoints: Sequence[str], *arguments: str | Path) -> str:
-    return await output_of(sys.executable, "-c", KVCTL, *arguments, variables={"KVCTL_ENDPOINTS": ",".join(endpoints)})
+async def kvctl(endpoints: Sequence[str], *arguments: str | Path, variables: Mapping[str, str] | None = None) -> str:
+    variables = {**(variables or {}), "KVCTL_ENDPOINTS": ",".join(endpoints)}
+    return await output_of(sys.executable, "-c", KVCTL, *arguments, variables=variables)
 
 
 class SecondProcess(ProcessPoolExecutor):

@@ -34,6 +34,7 @@ from benchmarks.subjects import (
     streams,
     throughput,
     transactions,
+    transfers,
     watches,
     workers,
     workflows,
@@ -79,6 +80,9 @@ SUBJECTS = {
     "large-archive": Subject(large_archive.measure, 240, "a million pieces, beside release 0.4.0"),
     "standby": Subject(standby.measure, 300, "lag, a promotion and a planned switch, at 100 MB and 2 GB"),
     "snapshots": Subject(snapshots.measure, 170, "saving and importing 1 GB in etcd's format", uses_etcd=True),
+    "transfers": Subject(
+        transfers.measure, 600, "imports, a restore and range deletes, beside the previous release", uses_etcd=True
+    ),
     "deletes": Subject(deletes.measure, 80, "one etcd DeleteRange of 500,000 keys"),
     "large": Subject(large.measure, 2_000, "1 GB and 10 GB: load, restart, join, backup, delete; needs 65 GB of disk"),
     "integrity": Subject(integrity.measure, 600, "cold data beside release 0.4.0, and the scrub"),

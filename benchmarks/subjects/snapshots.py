@@ -67,12 +67,12 @@ async def _etcd_saves(run: Run, keys: int, file: Path) -> tuple[Cost, Cost]:
     folder = run.new_folder()
     async with etcd.Etcd(folder, members=1) as server, connect(address := server.addresses[0]) as connection:
         with SecondProcess() as second:
-            await second.call(_fill, address, keys)
+            await second.call(fill, address, keys, VALUE_BYTES)
         await etcd.put(connection, LONE_KEY)
         get = partial(etcd.get, connection, LONE_KEY)
         await _settle(server.pids)
         idle = await _cost(asyncio.sleep(run.seconds(writes=True)), server.pids, get)
-        saved = await _cost(_save(address, file), server.pids, get)
+        saved = await _cost(save(address, file), server.pids, get)
     shutil.rmtree(folder)
     await _require_keys(file, keys)
     return idle, saved
@@ -103,12 +103,12 @@ async def _kvstore(run: Run, keys: int, file: Path) -> tuple[Cost, Cost, Cost]:
             idle = await _cost(asyncio.sleep(run.seconds(writes=True)), pids, get)
             imported = await _cost(kvctl(cluster.endpoints, "--keyspace=etcd", "import", file), pids, get)
             await _settle(pids)
-            saved = await _cost(_save(cluster.etcd_address("n1"), copy), pids, get)
+            saved = await _cost(save(cluster.etcd_address("n1"), copy), pids, get)
     await _require_keys(copy, keys)
     return idle, imported, saved
 
 
-async def _fill(address: str, keys: int) -> None:
+async def fill(address: str, keys: int, value_bytes: int) -> None:
     """With grpcio, because a request of the benchmarks' own client must fit in one frame."""
     import grpc  # type: ignore[import-untyped]  # its threads must stay out of the process that forks and measures
 
@@ -117,7 +117,7 @@ async def _fill(address: str, keys: int) -> None:
     async def filler() -> None:
         for first in firsts:
             puts = [
-                {"request_put": {"key": key_of(number), "value": os.urandom(VALUE_BYTES // 2).hex().encode()}}
+                {"request_put": {"key": key_of(number), "value": os.urandom(value_bytes // 2).hex().encode()}}
                 for number in range(first, min(first + TXN_PUTS, keys))
             ]
             await channel.unary_unary(etcd.TXN)(pb.TxnRequest(success=puts).SerializeToString())
@@ -126,7 +126,7 @@ async def _fill(address: str, keys: int) -> None:
         await asyncio.gather(*(filler() for _ in range(FILLERS)))
 
 
-async def _save(address: str, file: Path) -> None:
+async def save(address: str, file: Path) -> None:
     await output_of("etcdctl", "--endpoints", address, "snapshot", "save", file)
 
 
