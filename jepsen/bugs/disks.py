@@ -39,6 +39,7 @@ BUGS = (
                 "raw = self.txn.get(key)",
                 "if (raw := self.txn.get(key)) is None:\n            return None",
             ),
+            Constant("kvstore.storage.state.lookup:TOGETHER_KEYS_MIN", 1 << 30),
         ),
         world=Store("register", ("bad-page",), {**_ON_DISK, "nodes": 3}, _DATA_PAGES + _NO_CACHE + _NO_CHECKS),
     ),

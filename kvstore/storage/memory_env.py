@@ -87,9 +87,9 @@ class MemoryTransaction:
     def id(self) -> int:
         return self._id
 
-    def get(self, key: bytes) -> Any:
+    def get(self, key: bytes, default: bytes | None = None) -> Any:
         assert self._open
-        value = self.version.data.get(bytes(key))
+        value = self.version.data.get(bytes(key), default)
         return memoryview(value) if self._buffers and value is not None else value
 
     def put(self, key: bytes, value: bytes) -> bool:

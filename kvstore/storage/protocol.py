@@ -9,9 +9,11 @@ Invariant: a failed commit is never retried: `on_fatal` runs once, no further `d
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
-from typing import Any, NamedTuple, Protocol, final
+from itertools import compress, repeat, starmap
+from operator import attrgetter, is_
+from typing import Any, NamedTuple, Protocol, TypeVar, final
 
 import msgspec
 
@@ -24,13 +26,15 @@ Done = Callable[[], None]
 OnFatal = Callable[[BaseException], None]
 DISMANTLE_STEP = 256
 
+T = TypeVar("T")
+_VALUE = attrgetter("value")
+
 
 def dismantled(held: dict[Any, Any] | list[Any]) -> Iterator[None]:
     """Empty the container in small steps, for `StateStore.free`."""
     take: Callable[[], object] = held.popitem if isinstance(held, dict) else held.pop
     while held:
-        for _ in range(min(DISMANTLE_STEP, len(held))):
-            take()
+        list(starmap(take, repeat((), min(DISMANTLE_STEP, len(held)))))
         yield
 
 
@@ -191,6 +195,17 @@ Held = Record | BlindPut | None
 """A memtable value, also used as the undo record of a change. None is a tombstone."""
 ABSENT = Record(b"", 0, 0, 0)
 """Sentinel for a key that is not in the memtable. Compare by identity."""
+Known = dict[bytes, Record | None]
+"""The current records of some keys, which a write has read and need not look up again. None = no such key."""
+
+
+def value_bytes(records: Iterable[Held]) -> int:
+    return sum(map(len, map(_VALUE, filter(None, records))))
+
+
+def new_to_table(items: Iterable[T], helds: Iterable[Held]) -> Iterator[T]:
+    """The items whose change replaced nothing in the memtable."""
+    return compress(items, map(is_, helds, repeat(ABSENT)))
 
 
 class KeyCount(NamedTuple):
@@ -287,6 +302,9 @@ class StateStore(Protocol):
     def get_many(self, keys: Sequence[bytes]) -> list[Record | None]:
         """Look up each key, as `get` does."""
 
+    def find_many(self, keys: Sequence[bytes], bytes_max: int) -> Known:
+        """`get` for each key, for a write. Keys are left out only if the returned values exceed `bytes_max`."""
+
     def preload(self, keys: Sequence[bytes]) -> Iterator[None]:
         """Cache the records that a write will replace, in steps of under a millisecond. No result depends on it."""
 
@@ -306,11 +324,19 @@ class StateStore(Protocol):
     def put_blind(self, key: bytes, value: bytes, revision: int) -> Held:
         """Write the key's next version without reading the previous one from disk."""
 
-    def overwrite(self, key: bytes, value: bytes, revision: int) -> tuple[Record, Record | None, Held]:
-        """Write the key's next version. Return it, the previous one, and the argument for `undo`."""
+    def overwrite(
+        self, key: bytes, value: bytes, revision: int, old: Record | None = ABSENT
+    ) -> tuple[Record, Record | None, Held]:
+        """Write the key's next version. Return it, the previous one (`old`, if known), and the argument for `undo`."""
+
+    def put_many(self, records: Mapping[bytes, Record], olds: Known) -> list[Held]:
+        """`put` for each key, in order. `olds` may lack any of them."""
 
     def delete(self, key: bytes, moved_bytes: int = 0) -> Held:
         """`moved_bytes`: the size of the key's value, if history keeps it. It only affects `frees_pages`."""
+
+    def delete_many(self, olds: Mapping[bytes, Record], *, moved: bool) -> list[Held]:
+        """`delete` for each key, in order, given its record. `moved`: history keeps the values."""
 
     def undo(self, key: bytes, held: Held) -> None:
         """Undo the key's last change, which returned `held`. Not allowed after a freeze."""

@@ -14,13 +14,15 @@ from __future__ import annotations
 
 import struct
 from collections.abc import Container, Iterable
+from itertools import compress
+from operator import itemgetter
 from typing import TypeVar
 from zlib import crc32
 
 import msgspec
 
 from kvstore.base.errors import DamagedRecord
-from kvstore.storage.keys import LOG_KEY_BYTES, LOG_KEY_FORMAT, LogKind
+from kvstore.storage.keys import DATA, LOG_KEY_BYTES, LOG_KEY_FORMAT, LogKind
 from kvstore.storage.planes import without_plane
 from kvstore.storage.protocol import Record, ReplicaIdentity, ShardImage
 from raft.types import Entry, EntryKind, HardState
@@ -42,6 +44,7 @@ _pack_crc = struct.Struct("<I").pack
 _unpack_entry = _ENTRY_HEAD.unpack_from
 _pack_data = _DATA_HEAD.pack
 _unpack_data = _DATA_HEAD.unpack_from
+own_checksum = itemgetter(slice(-CRC_BYTES, None))
 
 T = TypeVar("T")
 
@@ -98,6 +101,17 @@ def encode_data(key: bytes, record: Record) -> bytes:
     return b"".join((head, value, _pack_crc(crc32(value, crc32(key + head)))))
 
 
+def encode_each(keys: Iterable[bytes], found: Iterable[Record | None]) -> list[bytes | None]:
+    """`encode_data`, without a call for each record."""
+    return [
+        None
+        if one is None
+        else (body := _pack_data(one.mod_revision, one.create_revision, one.version) + one.value)
+        + _pack_crc(crc32(body, crc32(key)))
+        for key, one in zip(keys, found, strict=True)
+    ]
+
+
 def decode_data(key: bytes, raw: bytes) -> Record:
     """`key` is the stored key. Raises DamagedRecord."""
     if crc32(raw, crc32(key)) != _RESIDUE or len(raw) < _DATA_BYTES_MIN:
@@ -122,9 +136,13 @@ def data_value(raw: bytes) -> memoryview:
     return memoryview(raw)[_DATA_HEAD_BYTES:-CRC_BYTES]
 
 
-def data_bytes(key: bytes, record_bytes: int) -> int:
-    """The size of the full key plus the value, or 0 if there is no record."""
-    return record_bytes and len(key) + record_bytes - _DATA_BYTES_MIN
+def value_size(record_bytes: int) -> int:
+    return record_bytes - _DATA_BYTES_MIN
+
+
+def data_bytes(keys: Iterable[bytes], sizes: list[int]) -> int:
+    """The size of the full keys and values, given the stored keys and the sizes of their records; 0 = there is none."""
+    return sum(map(len, compress(keys, sizes))) + sum(sizes) - (len(DATA) + _DATA_BYTES_MIN) * sum(map(bool, sizes))
 
 
 def decode_pairs(pairs: Iterable[tuple[bytes, bytes]], hidden: Container[bytes]) -> list[tuple[bytes, Record]]:

@@ -57,3 +57,9 @@ def parse(place: bytes, raw: bytes) -> Reduced | None:
     """None unless it is an intact reduced record. A shared value itself may begin with any bytes."""
     is_intact = raw.startswith(MARK) and place.startswith((DATA, LONG)) and records.is_sound(place, raw)
     return decode(raw) if is_intact else None
+
+
+def whole_size(place: bytes, raw: bytes) -> int:
+    """The size of a record as readers get it. A damaged one counts as it is stored."""
+    record = parse(place, raw)
+    return len(raw) if record is None else record.size

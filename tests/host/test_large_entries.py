@@ -17,6 +17,7 @@ from kvstore.replica.proposals import ProposedEntry
 from kvstore.replica.requests import WriteRequest
 from kvstore.state.command import DecodedWrite, Maintain
 from kvstore.state.history import Settings
+from kvstore.storage.state import lookup
 from kvstore.storage.state import store as store_module
 from kvstore.wire.stream import HANDED_BACK, Gets, Results
 from tests.host.reads import read
@@ -76,8 +77,8 @@ async def test_no_step_reads_many_records_and_none_but_the_last_is_visible(monke
     async with World(nodes=1) as world:
         leader = await cold_leader(world)
         replica, store, lookups = leader.replica, leader.environment.state_store, [0]
-        find, index, cached = store._find, replica.state.applied_index, store.cached_bytes
-        monkeypatch.setattr(store, "_find", lambda key: lookups.append(lookups.pop() + 1) or find(key))
+        decode, index, cached = lookup.decode_data, replica.state.applied_index, store.cached_bytes
+        monkeypatch.setattr(lookup, "decode_data", lambda *found: lookups.append(lookups.pop() + 1) or decode(*found))
         slow_down(leader, monkeypatch)
         write = leader.mutate(batch(b"new"))
         while not write.done():
@@ -114,10 +115,10 @@ async def test_loading_is_bounded_and_leaves_damage_to_the_write(monkeypatch):
         list(store.preload(keys))
         assert 0 < store.cached_bytes < 40_000 / store_module.PRELOAD_SHARE + 1_000
 
-        def damaged(key):
+        def damaged(key, raw):
             raise DamagedRecord("for the test")
 
-        monkeypatch.setattr(store, "_find", damaged)
+        monkeypatch.setattr(lookup, "decode_data", damaged)
         assert list(store.preload(keys)) == []
         await leader.mutate(batch(b"new"))
         assert leader.replica.has_damage and leader.replica.state.get(KEYS[0]).version == 1

@@ -24,6 +24,7 @@ KEPT = [number for number in range(KEYS) if number % 4]
 async def store(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[LmdbStateStore]:
     """Every page holds a key that is not KEPT."""
     monkeypatch.setattr("kvstore.storage.state.flush_job.PART_BYTES", 1)
+    monkeypatch.setattr("kvstore.storage.state.flush_job.ENCODED_KEYS_MAX", 32)
     fatal = []
     store = LmdbStateStore(tmp_path, loop=asyncio.get_running_loop(), on_fatal=fatal.append, settled_at_once=32)
     for number in range(KEYS):

@@ -52,7 +52,17 @@ def test_ordered_chunks_are_all_keys_in_order(count: int) -> None:
     table.seal()
     chunks = list(table.ordered_chunks(256))
     assert [key for chunk in chunks for key in chunk] == sorted(expected)
-    assert all(0 < len(chunk) <= 256 + len(table.runs) for chunk in chunks)
+    assert all(0 < len(chunk) <= 256 for chunk in chunks)
+
+
+def test_keys_that_were_written_in_order_come_in_long_chunks() -> None:
+    """Their runs are disjoint, so each step advances only one of them."""
+    table = MemTable()
+    for first in range(0, 12 * RUN_KEYS_MAX, 1_000):
+        table.put_many(dict.fromkeys(b"%07d" % number for number in range(first, first + 1_000)))
+    table.seal()
+    assert len(table.runs) < 20
+    assert len(list(table.ordered_chunks(256))) < len(table.data) / 100
 
 
 def test_no_step_sorts_much() -> None:

@@ -16,10 +16,11 @@ Invariant: these layouts are stored on disk; changing one requires a new FORMAT_
 from __future__ import annotations
 
 import struct
-from bisect import bisect_left
+from bisect import bisect_left, bisect_right
 from collections.abc import Iterator
 from dataclasses import dataclass
 from hashlib import blake2b
+from itertools import repeat
 from zlib import crc32
 
 import msgspec
@@ -217,11 +218,37 @@ class Block:
             self.fingerprints[offset:offset] = pack_crc(crc32(key, FINGERPRINT_SEED))
         self.changed = True
 
+    def put_all(self, keys: list[bytes], values: list[bytes]) -> None:
+        """`put` for ascending keys."""
+        first, last = bisect_left(self.keys, keys[0]), bisect_right(self.keys, keys[-1])
+        span = slice(4 * first, 4 * last)
+        if first == last:
+            self.keys[first:last] = keys
+            self.fingerprints[span] = b"".join(map(pack_crc, map(crc32, keys, repeat(FINGERPRINT_SEED))))
+        elif self.keys[first:last] != keys:
+            for key, value in zip(keys, values, strict=True):
+                self.put(key, value)
+            return
+        self.checksums[span] = b"".join(values)
+        self.changed = True
+
+    def remove_all(self, keys: list[bytes]) -> None:
+        """`remove` for ascending keys."""
+        first = bisect_left(self.keys, keys[0])
+        if self.keys[first : (last := first + len(keys))] == keys:
+            self._remove_span(first, last)
+        else:
+            for key in keys:
+                self.remove(key)
+
     def remove(self, key: bytes) -> None:
         at = bisect_left(self.keys, key)
         if at < len(self.keys) and self.keys[at] == key:
-            del self.keys[at], self.checksums[4 * at : 4 * at + 4], self.fingerprints[4 * at : 4 * at + 4]
-            self.changed = self.shrunk = True
+            self._remove_span(at, at + 1)
+
+    def _remove_span(self, first: int, last: int) -> None:
+        del self.keys[first:last], self.checksums[4 * first : 4 * last], self.fingerprints[4 * first : 4 * last]
+        self.changed = self.shrunk = True
 
     @property
     def is_small(self) -> bool:

@@ -37,7 +37,6 @@ SMALL_STEP_BYTES = 16_384  # after a step of less, the next may be longer
 SMALL_STEP_RECORDS = 64
 
 _KEY, _RECORD = itemgetter(0), itemgetter(1)
-_OWN_CHECKSUM = itemgetter(slice(-records.CRC_BYTES, None))
 _unpack_header = HEADER.unpack_from
 
 
@@ -83,20 +82,27 @@ class Reader:
             raw = self.txn.get(key)
             if len(key) < BOUND_BYTES_MAX and cursor.set_range(self._prefix + key + b"\0"):
                 block = cursor.value()
-                if raw is not None:
-                    if block.find(raw[-4:]) >= 0:
-                        return raw
-                elif len(block) > HEADER.size:
-                    crc, middle, low_at, high_at, keys_at = _unpack_header(block)
-                    if (
-                        block.find(pack_crc(crc32(key, FINGERPRINT_SEED)), middle, low_at) < 0
-                        and crc32(block[middle:keys_at]) == crc
-                        and block[low_at:high_at] <= key < block[high_at:keys_at]
-                    ):
-                        return None
+                if _lacks(block, key) if raw is None else block.find(raw[-4:]) >= 0:
+                    return raw
         except lmdb.Error as error:
             raise self.layout.broken(error) from error
         return self._compared(key, raw)
+
+    def get_each(self, keys: list[bytes]) -> Iterator[bytes | None]:
+        """`get` for ascending keys shorter than BOUND_BYTES_MAX. Neighbours share one search for their block."""
+        get, cursor, prefix = self.txn.get, self._cursor, self._prefix
+        block = high = b""
+        try:
+            for key in keys:
+                raw = get(key)
+                if key >= high and cursor.set_range(prefix + key + b"\0"):
+                    high, block = cursor.key().removeprefix(prefix), cursor.value()
+                if _lacks(block, key) if raw is None else block.find(raw[-4:]) >= 0:
+                    yield raw
+                else:
+                    yield self._compared(key, raw)
+        except lmdb.Error as error:
+            raise self.layout.broken(error) from error
 
     def _compared(self, key: bytes, raw: bytes | None) -> bytes | None:
         if key < self.listed_to and (how := difference(key, raw, self._block_of(key).checksum_of(key))):
@@ -119,6 +125,10 @@ class Reader:
         return self.get(key) is not None
 
     # -- ranges, which must not include the inventory's own keys
+
+    def is_empty(self, low: bytes, high: bytes) -> bool:
+        """Whether LMDB and the inventory both have no key in [low, high). Raises only FileDamaged."""
+        return not (any(self.stored(low, high, values=False)) or any(self.listed(low, high)))
 
     def first_key(self, low: bytes, high: bytes) -> bytes | None:
         return next((keys[0] for keys in self.keys(low, high, 1)), None)
@@ -195,7 +205,7 @@ class Reader:
         if (keys := list(map(_KEY, some))) != block.keys[at : at + count]:
             self._explain(block.keys[at : at + count], keys, reverse)
         raws = list(map(_RECORD, some))
-        if b"".join(map(_OWN_CHECKSUM, raws)) != block.checksums[4 * at : 4 * (at + count)]:
+        if b"".join(map(records.own_checksum, raws)) != block.checksums[4 * at : 4 * (at + count)]:
             for place, (key, raw) in enumerate(some, at):
                 if how := difference(key, raw, block.checksum_at(place)):
                     raise self.layout.differs(key, how)
@@ -289,6 +299,18 @@ class Reader:
         if not block.low < bound <= block.high:
             raise self.layout.broken("a block of the inventory is missing")
         return block
+
+
+def _lacks(block: bytes, key: bytes) -> bool:
+    """Whether the head of this stored block is intact, covers the key and does not have its fingerprint."""
+    if len(block) <= HEADER.size:
+        return False
+    crc, middle, low_at, high_at, keys_at = _unpack_header(block)
+    return (
+        block.find(pack_crc(crc32(key, FINGERPRINT_SEED)), middle, low_at) < 0
+        and crc32(block[middle:keys_at]) == crc
+        and block[low_at:high_at] <= key < block[high_at:keys_at]
+    )
 
 
 def last_commit(txn: lmdb.Transaction[bytes], layout: Layout, transaction: int) -> Commit:

@@ -7,7 +7,8 @@ Invariant: a key is in at most one open block, and a stored block is read only i
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Sequence
+from bisect import bisect_left
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from itertools import chain, islice
 from typing import Self
@@ -17,7 +18,7 @@ import lmdb
 from kvstore.base.errors import DamagedRecord
 from kvstore.storage import records
 from kvstore.storage.errors import FileDamaged
-from kvstore.storage.inventory.blocks import END, Block, Commit, Layout, Pair, checksum
+from kvstore.storage.inventory.blocks import END, Block, Commit, Layout, checksum
 from kvstore.storage.inventory.reader import Reader, last_commit
 from kvstore.storage.lmdb_env import ends_in_file, grow_map
 
@@ -85,17 +86,28 @@ class Writer(Reader):
         self.changed = True
         self._list(key, checksum(key, raw))
 
-    def put_sealed(self, pairs: Sequence[Pair]) -> None:
-        """`put` for many records that end with their checksum (`is_sealed`). It is fastest if they are in order."""
-        self.txn.cursor().putmulti(pairs)
-        self.changed |= bool(pairs)
-        block = self._current
-        for key, raw in pairs:
-            if block.low <= key < block.high and len(block.keys) < OPEN_KEYS_MAX:
-                block.put(key, raw[-4:])
-            else:
-                self._list(key, raw[-4:])
-                block = self._current
+    def put_sealed(self, keys: list[bytes], raws: list[bytes]) -> None:
+        """`put` for ascending keys, whose records end with their checksum (`is_sealed`)."""
+        self.txn.cursor().putmulti(zip(keys, raws, strict=True))
+        self.changed |= bool(keys)
+        checksums = list(map(records.own_checksum, raws))
+        for block, span in self._by_block(keys):
+            block.put_all(keys[span], checksums[span])
+
+    def delete_all(self, keys: list[bytes]) -> None:
+        """`delete` for ascending keys."""
+        self.changed |= True in list(map(self.txn.delete, keys))
+        for block, span in self._by_block(keys):
+            block.remove_all(keys[span])
+
+    def _by_block(self, keys: list[bytes]) -> Iterator[tuple[Block, slice]]:
+        """The blocks of these ascending keys, each with the positions of its own, for the caller to change."""
+        at, listed = 0, bisect_left(keys, self.listed_to)
+        while at < listed:
+            block = self._block_of(keys[at])
+            yield block, slice(at, at := bisect_left(keys, block.high, at))
+            if len(block.keys) > OPEN_KEYS_MAX:
+                self._close(block)
 
     def _list(self, key: bytes, value: bytes) -> None:
         if key < self.listed_to:

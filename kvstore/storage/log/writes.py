@@ -125,9 +125,9 @@ def _apply(txn: Writer, write: GroupWrite, sweeps: dict[int, Sweep], checkpoint:
     if head.destroy:
         txn.delete(log_key(group, LogKind.HARD_STATE))
         return
-    pairs = zip(entry_keys(group, head.first, head.first + len(write.records)), write.records, strict=True)
-    while some := list(islice(pairs, STEP_PUTS)):
-        txn.put_sealed(some)
+    keys, raws = iter(entry_keys(group, head.first, head.first + len(write.records))), iter(write.records)
+    while some := list(islice(keys, STEP_PUTS)):
+        txn.put_sealed(some, list(islice(raws, STEP_PUTS)))
         checkpoint()
     if head.hard_state is not None:
         key = log_key(group, LogKind.HARD_STATE)

@@ -4,8 +4,8 @@
     settle    bounded transactions move the run's records to their own keys
 
 Scattered keys dirty about one 4 KiB page each. In a single transaction, LMDB would hold all those pages in memory and
-never release it. The run makes the flush atomic and durable without that cost. Small flushes skip the run, and so do
-history blocks, whose keys are sequential.
+never release it. The run makes the flush atomic and durable without that cost. Small flushes skip the run, and so does
+whatever fills its own pages: history blocks, large records, and keys in a range that the file does not use yet.
 
 Invariant: while a run exists, LMDB alone is inconsistent: reads overlay the frozen table, and no snapshot starts.
 Invariant: a run is settled before any other write; after a crash, at the next startup.
@@ -20,11 +20,14 @@ Called by: state.store, on its writer thread and at startup.
 from __future__ import annotations
 
 import sys
+from bisect import bisect_left
 from collections import Counter
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from functools import partial
-from itertools import chain
+from itertools import accumulate, chain, compress, repeat
+from operator import itemgetter, not_
+from typing import cast
 
 import msgspec
 
@@ -46,23 +49,26 @@ from kvstore.storage.planes import (
     in_ranges,
     without_plane,
 )
-from kvstore.storage.protocol import BlindPut, Record, ShardChange, ShardImage
+from kvstore.storage.protocol import BlindPut, Held, Record, ShardChange, ShardImage, value_bytes
 from kvstore.storage.state import long_keys
-from kvstore.storage.state.jobs import LARGE_VALUE_BYTES, STEP_KEYS, StateWork, drop_shard, put_image
+from kvstore.storage.state.jobs import STEP_KEYS, StateWork, drop_shard, put_image
 from kvstore.storage.state.long_keys import HEAD_BYTES, locate
+from kvstore.storage.state.lookup import find
 from kvstore.storage.state.memtable import MemTable
-from kvstore.storage.state.shared_values import StateWriter, expand
+from kvstore.storage.state.shared_values import StateWriter
 
 SETTLED_AT_ONCE = 4_096
 """Keys settled per transaction, unless the node's memory allows fewer."""
 SCATTERED_KEY_BYTES = 12 * KIB  # of dirty pages, if no two keys share one: its own, its inventory block's and a split
+ENCODED_KEYS_MAX = 8 * STEP_KEYS  # between checkpoints; encoding takes much less time than a search in LMDB
 PART_BYTES = 64 * KIB  # a run is stored and read in parts of this size
 IN_PLACE_BYTES = 2 * KIB  # larger records get their own pages anyway, so they bypass the run
 
 Stored = tuple[bytes, bytes | None]
-"""A key and record in stored form; None deletes the key."""
+"""A key and record in stored form; None deletes the key. Those of a run are ascending."""
 
 _AFTER_ALL_KEYS = b"\xff" * 512  # sorts after every valid key
+_NO_SHARD = (_AFTER_ALL_KEYS, _AFTER_ALL_KEYS, 0)
 
 _encode = msgspec.msgpack.Encoder().encode
 _decode = msgspec.msgpack.Decoder(list[Stored]).decode
@@ -110,16 +116,29 @@ class FlushJob:
 
     def _write_changes(self, txn: StateWriter, checkpoint: Callable[[], None], *, by_run: bool) -> None:
         self._write_blocks(txn, checkpoint)
-        if by_run:
-            self._write_run(txn, checkpoint)
-            return
-        for some in self._changed(txn):
-            _put_all(txn, some)
+        run = _Run(txn)
+        for keys, held, group in self._steps():
+            found = cast(list[Record | None], held)
+            if BlindPut in map(type, held):
+                keys, found = self._resolve(txn, keys, held, group, checkpoint)
+            stored = list(map(DATA.__add__, keys))
+            is_new = _is_unused(txn, stored)
+            if group is not None:
+                self._grown[group] += sum(map(len, compress(keys, found))) + value_bytes(found)
+                self._grown[group] -= 0 if is_new else _stored_bytes(txn, stored, checkpoint)
+            raws = self._encode(txn, stored, found)
+            if is_new:
+                _store(txn, stored, raws)
+            elif by_run:
+                run.add(stored, raws)
+            else:
+                _store_in_steps(txn, stored, raws, checkpoint)
             checkpoint()
+        run.end_part()
 
     def _write_blocks(self, txn: StateWriter, checkpoint: Callable[[], None]) -> None:
         needed = block_ranges(chain.from_iterable(self.history))
-        for keys in self.table.ordered_chunks(STEP_KEYS * 8, HISTORY, HISTORY_END):
+        for keys in self.table.ordered_chunks(ENCODED_KEYS_MAX, HISTORY, HISTORY_END):
             for key in keys:
                 block = self.table.data.get(key)
                 if type(block) is Record and in_ranges(key, needed):
@@ -136,69 +155,107 @@ class FlushJob:
         record = self.table.data.get(prefix + change.key)
         return record is None or record.mod_revision != change.revision
 
-    def _changed(self, txn: StateWriter) -> Iterator[list[Stored]]:
-        """Yield data and plane changes in key order, in small batches, and count the growth of each shard's data."""
-        data, grown, unverified = self.table.data, self._grown, txn.txn.get
+    def _steps(self) -> Iterator[tuple[list[bytes], list[Held], int | None]]:
+        """The changes of data and planes in key order, in short lists that each lie in one shard, or in none."""
         ranges = iter(sorted((one.start, one.end, group) for group, one in self.changes.items() if one.start < one.end))
-        start, end, group = next(ranges, (_AFTER_ALL_KEYS, _AFTER_ALL_KEYS, 0))
-        some: list[Stored] = []
-        chunks = partial(self.table.ordered_chunks, STEP_KEYS * 8)
+        start, end, group = next(ranges, _NO_SHARD)
+        chunks = partial(self.table.ordered_chunks, ENCODED_KEYS_MAX)
         for keys in chain(chunks(end=HISTORY), chunks(start=HISTORY_END)):
-            for key in keys:
-                if key not in data:
-                    continue  # undone
-                while key >= end:
-                    start, end, group = next(ranges, (_AFTER_ALL_KEYS, _AFTER_ALL_KEYS, 0))
-                stored = DATA + key
-                place = stored if len(stored) <= HEAD_BYTES else locate(stored)
-                record = data[key]
-                if type(record) is BlindPut:
-                    try:
-                        old = txn.get(place)
-                        below = None if old is None else records.decode_data(stored, expand(txn, stored, old))
-                    except FileDamaged:
-                        raise
-                    except DamagedRecord:
-                        self.damaged.append(without_plane(key))
-                        if key < start or not self.changes[group].is_only_copy:
-                            _store_unresolved(txn, key, record)
-                            continue
-                        old, record = unverified(place), record.on(None)  # not in `data`: it is not durable yet
-                    else:
-                        record = data[key] = record.on(below)
-                else:
-                    old = unverified(place)  # only its size matters
-                raw = None if record is None else records.encode_data(stored, record)
-                size = 0 if raw is None else len(raw)
-                if key >= start:
-                    old_size = len(old or b"")
-                    if old and old >= reduced.MARK and (was := reduced.parse(place, old)):
-                        old_size = was.size
-                    grown[group] += records.data_bytes(key, size) - records.data_bytes(key, old_size)
-                if size >= self.shared_bytes_min and record is not None and raw is not None:
-                    raw = txn.reduced_record(place, key, record, raw)
-                some.append((stored, raw))
-                if len(some) >= STEP_KEYS or size >= LARGE_VALUE_BYTES:
-                    yield some
-                    some = []
-        yield some
+            held = list(map(self.table.data.__getitem__, keys))
+            while keys:
+                while keys[0] >= end:
+                    start, end, group = next(ranges, _NO_SHARD)
+                is_owned = keys[0] >= start
+                count = _count_to(PART_BYTES, held[: bisect_left(keys, end if is_owned else start)])
+                yield keys[:count], held[:count], group if is_owned else None
+                del keys[:count], held[:count]
 
-    def _write_run(self, txn: StateWriter, checkpoint: Callable[[], None]) -> None:
-        part: list[Stored] = []
-        number = size = 0
-        for some in self._changed(txn):
-            for stored, raw in some:
-                if raw is not None and (len(raw) >= IN_PLACE_BYTES or raw.startswith(reduced.MARK)):
-                    long_keys.put(txn, stored, raw)
-                    continue
-                part.append((stored, raw))
-                size += len(stored) + len(raw or b"")
-            if size >= PART_BYTES:
-                _put_part(txn, number, part)
-                number += 1
-                part, size = [], 0
+    def _resolve(
+        self, txn: StateWriter, keys: list[bytes], held: list[Held], group: int | None, checkpoint: Callable[[], None]
+    ) -> tuple[list[bytes], list[Record | None]]:
+        """Resolve the blind puts. One that cannot be resolved is stored at once, and left out."""
+        found: dict[bytes, Record | None] = {}
+        for key, one in zip(keys, held, strict=True):
+            if not isinstance(one, BlindPut):
+                found[key] = one
+                continue
+            try:
+                found[key] = self.table.data[key] = one.on(find(txn, key))
+            except FileDamaged:
+                raise
+            except DamagedRecord:
+                self.damaged.append(without_plane(key))
+                if group is not None and self.changes[group].is_only_copy:
+                    found[key] = one.on(None)  # not in the table: it is not durable yet
+                else:
+                    _store_unresolved(txn, key, one)
             checkpoint()
-        _put_part(txn, number, part)
+        return list(found), list(found.values())
+
+    def _encode(self, txn: StateWriter, stored: list[bytes], found: list[Record | None]) -> list[bytes | None]:
+        raws = records.encode_each(stored, found)
+        if max(map(len, filter(None, raws)), default=0) >= self.shared_bytes_min:
+            for at, (key, record, raw) in enumerate(zip(stored, found, raws, strict=True)):
+                if record and raw and len(raw) >= self.shared_bytes_min:
+                    raws[at] = txn.reduced_record(locate(key), key.removeprefix(DATA), record, raw)
+        return raws
+
+
+class _Run:
+    """Stores the changes of one transaction in parts, for `settle`."""
+
+    def __init__(self, txn: Writer) -> None:
+        self._txn = txn
+        self._part: list[Stored] = []
+        self._number = self._size = 0
+
+    def add(self, stored: list[bytes], raws: list[bytes | None]) -> None:
+        present = list(filter(None, raws))
+        if present and (max(map(len, present)) >= IN_PLACE_BYTES or max(present) >= reduced.MARK):
+            waits = [not raw or (len(raw) < IN_PLACE_BYTES and raw < reduced.MARK) for raw in raws]
+            in_place = list(map(not_, waits))
+            _store(self._txn, list(compress(stored, in_place)), list(compress(raws, in_place)))
+            stored, raws = list(compress(stored, waits)), list(compress(raws, waits))
+        self._part += zip(stored, raws, strict=True)
+        self._size += sum(map(len, stored)) + sum(map(len, filter(None, raws)))
+        if self._size >= PART_BYTES:
+            self.end_part()
+
+    def end_part(self) -> None:
+        if self._part:
+            key = run_key(self._number)
+            self._txn.put(key, records.seal(key, _encode(self._part)))
+            self._part, self._number, self._size = [], self._number + 1, 0
+
+
+def _count_to(size: int, held: list[Held]) -> int:
+    """How many of the changes it takes for their values to reach this size, or all."""
+    if value_bytes(held) <= size:
+        return len(held)
+    return bisect_left(list(accumulate([len(one.value) if one else 0 for one in held])), size) + 1
+
+
+def _has_long_keys(stored: list[bytes]) -> bool:
+    return max(map(len, stored), default=0) > HEAD_BYTES
+
+
+def _is_unused(txn: Reader, stored: list[bytes]) -> bool:
+    """Whether the file has no record from the first to the last of these keys, so that they will share their pages."""
+    if not stored or _has_long_keys(stored):
+        return False
+    return not any(txn.stored(stored[0], stored[-1] + b"\0", values=False))
+
+
+def _stored_bytes(txn: Reader, stored: list[bytes], checkpoint: Callable[[], None]) -> int:
+    """The size of the full keys and values that the file has for these keys. The records are not verified."""
+    places = list(map(locate, stored)) if _has_long_keys(stored) else stored
+    sizes: list[int] = []
+    for at in range(0, len(places), STEP_KEYS):
+        some = places[at : at + STEP_KEYS]
+        olds = zip(some, map(txn.txn.get, some, repeat(b"")), strict=True)
+        sizes += [len(old) if old < reduced.MARK else reduced.whole_size(place, old) for place, old in olds]
+        checkpoint()
+    return records.data_bytes(stored, sizes)
 
 
 def _store_unresolved(txn: StateWriter, key: bytes, put: BlindPut) -> None:
@@ -216,11 +273,6 @@ def _grown_by(image: ShardImage, grown: int) -> ShardImage:
     if image.data_bytes is None:
         return image
     return msgspec.structs.replace(image, data_bytes=image.data_bytes + grown)
-
-
-def _put_part(txn: Writer, number: int, part: list[Stored]) -> None:
-    key = run_key(number)
-    txn.put(key, records.seal(key, _encode(part)))
 
 
 def has_run(txn: Reader) -> bool:
@@ -247,25 +299,32 @@ def _settle_some(txn: Writer, count: int, checkpoint: Callable[[], None]) -> boo
             part = _decode(records.unseal(key, sealed))
         except msgspec.DecodeError as error:
             raise DamagedRecord(f"can't decode a stored flush run: {error}") from error
-        for at in range(0, len(part), STEP_KEYS):
-            _put_all(txn, part[at : at + STEP_KEYS])
-            checkpoint()
+        stored = list(map(itemgetter(0), part))
+        _store_in_steps(txn, stored, list(map(itemgetter(1), part)), checkpoint)
         txn.delete(key)
-        count -= max(len(part), sum([len(stored) for stored, _ in part]) // HEAD_BYTES)  # a page per trie level
+        count -= max(len(part), sum(map(len, stored)) // HEAD_BYTES)  # a page per trie level
     return has_run(txn)
 
 
-def _put_all(txn: Writer, changes: Sequence[Stored]) -> None:
-    """The keys are distinct, so their order does not matter."""
-    plain: list[tuple[bytes, bytes]] = []
-    for stored, raw in changes:
-        if raw is None:
-            long_keys.delete(txn, stored)
-        elif len(stored) <= HEAD_BYTES:
-            plain.append((stored, raw))
-        else:
-            long_keys.put(txn, stored, raw)
-    txn.put_sealed(plain)
+def _store_in_steps(txn: Writer, stored: list[bytes], raws: list[bytes | None], checkpoint: Callable[[], None]) -> None:
+    for at in range(0, len(stored), STEP_KEYS):
+        _store(txn, stored[at : at + STEP_KEYS], raws[at : at + STEP_KEYS])
+        checkpoint()
+
+
+def _store(txn: Writer, stored: list[bytes], raws: list[bytes | None]) -> None:
+    """The keys are ascending. None deletes one."""
+    if _has_long_keys(stored):
+        for key, raw in zip(stored, raws, strict=True):
+            if raw is None:
+                long_keys.delete(txn, key)
+            else:
+                long_keys.put(txn, key, raw)
+        return
+    if None in raws:
+        txn.delete_all(list(compress(stored, map(not_, raws))))
+    if present := list(filter(None, raws)):
+        txn.put_sealed(list(compress(stored, raws)), present)
 
 
 def _write_sessions(

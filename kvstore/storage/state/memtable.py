@@ -5,7 +5,7 @@ run, and runs of similar size are merged up to RUN_KEYS_MAX. Puts stay cheap, no
 and a scan consults few runs. Runs are tuples because the garbage collector stops tracking tuples of bytes.
 
 Invariant: every key of `data` is in exactly one run or in the tail. After `undo`, runs may also hold duplicates and
-           keys missing from `data`; callers of `ordered_chunks` must skip the missing ones.
+           keys missing from `data`, which `window` and `ordered_chunks` skip.
 Invariant: after `seal`, the table changes only through `forget_range` (loop), `dismantle` (writer thread) and the
            resolution of blind puts (either).
 """
@@ -13,15 +13,17 @@ Invariant: after `seal`, the table changes only through `forget_range` (loop), `
 from __future__ import annotations
 
 from bisect import bisect_left, bisect_right
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Mapping, Sequence
+from itertools import compress, repeat
 
 from kvstore.base.limits import MIB
 from kvstore.storage.planes import HISTORY, HISTORY_END
-from kvstore.storage.protocol import ABSENT, BlindPut, Held, Record, dismantled
+from kvstore.storage.protocol import ABSENT, BlindPut, Held, Record, dismantled, new_to_table, value_bytes
 from kvstore.storage.state.empty_ranges import EmptyRanges
 
 TAIL_KEYS_MAX = 512
 RUN_KEYS_MAX = 16_384  # bounds the time of one merge
+MERGED_KEYS_MAX = 2_048  # by one step of `ordered_chunks`. If the runs are disjoint, a step advances only one
 ENTRY_OVERHEAD_BYTES = 250  # Python objects and dict slot per key; measured, rounded up
 MOVED_BYTES_PER_FLUSH = 4 * MIB
 MOVED_SHARE = 4  # a table with less than this part of deleted values is not flushed early: other writes would pay
@@ -63,6 +65,24 @@ class MemTable:
                 self._empty.remove(key)
         return old
 
+    def put_many(self, records: Mapping[bytes, Record | None]) -> list[Held]:
+        """`put` for each key."""
+        helds = list(map(self.data.get, records, repeat(ABSENT)))
+        self.data.update(records)
+        self.commands += len(helds)
+        new = list(new_to_table(records, helds))
+        self.bytes += sum(map(len, new)) + len(new) * ENTRY_OVERHEAD_BYTES
+        self.bytes += value_bytes(records.values()) - value_bytes(helds)
+        if new:
+            self._tail += new
+            self._tail_sorted = False
+            if len(self._tail) >= TAIL_KEYS_MAX:
+                self._seal_tail()
+        if self._empty.bounds:
+            for key in compress(records, records.values()):
+                self._empty.remove(key)
+        return helds
+
     def put_blind(self, key: bytes, value: bytes, revision: int) -> Held:
         old = self.data.get(key, ABSENT)
         if old is ABSENT:
@@ -90,8 +110,8 @@ class MemTable:
         run, self._tail = tuple(sorted(self._tail)), []
         self._tail_sorted = True
         runs = self.runs
-        # Like a binary counter: equal sizes merge, so a key is merged about log2(RUN_KEYS_MAX / TAIL_KEYS_MAX) times.
-        while runs and len(runs[-1]) <= len(run) and len(runs[-1]) + len(run) <= RUN_KEYS_MAX:
+        # Like a binary counter: similar sizes merge, so a key is merged about log2(RUN_KEYS_MAX / TAIL_KEYS_MAX) times.
+        while runs and len(runs[-1]) < 2 * len(run) and len(runs[-1]) + len(run) <= RUN_KEYS_MAX:
             run = tuple(sorted(runs.pop() + run))  # timsort finds the two runs and merges them
         runs.append(run)
 
@@ -153,12 +173,12 @@ class MemTable:
                 keys = [key for key in dict.fromkeys(keys) if key in data]
             records = list(map(data.pop, keys))
             self.bytes -= sum(map(len, keys)) + len(keys) * ENTRY_OVERHEAD_BYTES
-            self.bytes -= sum([len(record.value) for record in records if record is not None])
+            self.bytes -= value_bytes(records)
             forgotten += records
         return forgotten
 
     def ordered_chunks(self, count: int, start: bytes = b"", end: bytes | None = None) -> Iterator[list[bytes]]:
-        """The keys of [start, end), ascending, in lists of at most `count` plus one per run; sealed tables only.
+        """The keys of [start, end), ascending, in lists of at most `count`; sealed tables only.
 
         Each step merges a slice of every run up to a pivot, so no step holds the GIL for the whole table.
         """
@@ -167,7 +187,7 @@ class MemTable:
             (run, bisect_left(run, start), len(run) if end is None else bisect_left(run, end)) for run in self.runs
         ]
         while spans := [(run, low, high) for run, low, high in spans if low < high]:
-            step = max(1, count // len(spans))
+            step = max(1, MERGED_KEYS_MAX // len(spans))
             heads = [run[low + step - 1] for run, low, high in spans if low + step <= high]
             pivot = min(heads) if heads else max(run[high - 1] for run, _, high in spans)
             chunk: list[bytes] = []
@@ -176,7 +196,10 @@ class MemTable:
                 chunk += run[low:upto]
                 spans[number] = (run, upto, high)
             chunk.sort()
-            yield list(dict.fromkeys(chunk)) if self._has_gaps else chunk
+            if self._has_gaps:
+                chunk = [key for key in dict.fromkeys(chunk) if key in self.data]
+            for at in range(0, len(chunk), count):
+                yield chunk[at : at + count]
 
     def dismantle(self) -> Iterator[None]:
         """Free the table in small steps, since freeing it at once would stall the loop."""

@@ -14,8 +14,8 @@ from __future__ import annotations
 
 import sys
 from collections import defaultdict
-from collections.abc import Callable, Sequence
-from itertools import groupby
+from collections.abc import Callable, Iterable
+from itertools import groupby, repeat
 
 import lmdb
 import msgspec
@@ -90,17 +90,22 @@ class StateWriter(Writer):
             self._count([(key, raw)])
         super().put(key, raw)
 
-    def put_sealed(self, pairs: Sequence[Pair]) -> None:
+    def put_sealed(self, keys: list[bytes], raws: list[bytes]) -> None:
         if self._has_values:
-            self._count(pairs)
-        super().put_sealed(pairs)
+            self._count(zip(keys, raws, strict=True))
+        super().put_sealed(keys, raws)
 
     def delete(self, key: bytes) -> None:
         if self._has_values:
             self._count([(key, b"")])
         super().delete(key)
 
-    def _count(self, pairs: Sequence[Pair]) -> None:
+    def delete_all(self, keys: list[bytes]) -> None:
+        if self._has_values:
+            self._count(zip(keys, repeat(b"")))
+        super().delete_all(keys)
+
+    def _count(self, pairs: Iterable[Pair]) -> None:
         changes, unverified = self.count_changes, self.txn.get
         for place, new in pairs:
             old = unverified(place)
@@ -174,7 +179,7 @@ class StateWriter(Writer):
             return len(raw) == len(value) + records.CRC_BYTES and raw.startswith(value)
         if not (may_add and self.agrees(key)):
             return False
-        super().put_sealed([(key, records.seal(key, value))])
+        super().put(key, records.seal(key, value))
         self.count_changes[name] -= 1  # no stored count means 1, but nothing names it yet
         self._has_values = True
         return True

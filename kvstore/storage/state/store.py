@@ -17,10 +17,10 @@ from abc import ABC, abstractmethod
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from functools import partial
 from heapq import merge
-from itertools import groupby
+from itertools import filterfalse, groupby
 from pathlib import Path
 from types import MappingProxyType
-from typing import Any
+from typing import Any, cast
 
 import lmdb
 
@@ -40,22 +40,24 @@ from kvstore.storage.keys import DATA, IMAGE, INCOMPLETE, session_end, session_p
 from kvstore.storage.lmdb_env import commit_failure, grow_map, load_failure, open_environment, sizes
 from kvstore.storage.lmdb_file import DATA_FILE
 from kvstore.storage.pace import FreePacer, Pace, Pacer
-from kvstore.storage.planes import HISTORY, HISTORY_END, without_plane
+from kvstore.storage.planes import HISTORY, HISTORY_END
 from kvstore.storage.protocol import (
     ABSENT,
     BlindPut,
     Done,
     Held,
     KeyCount,
+    Known,
     OnFatal,
     Record,
     ShardChange,
     ShardImage,
     SnapshotHeader,
     dismantled,
+    new_to_table,
     nobody_waits,
+    value_bytes,
 )
-from kvstore.storage.reduced import MARK
 from kvstore.storage.state.block_gc import BlockCollector
 from kvstore.storage.state.chunks import InstallProgress
 from kvstore.storage.state.flush_job import SCATTERED_KEY_BYTES, SETTLED_AT_ONCE, FlushJob, has_run, settle
@@ -72,11 +74,12 @@ from kvstore.storage.state.jobs import (
     StateWork,
 )
 from kvstore.storage.state.live_keys import live_keys
-from kvstore.storage.state.long_keys import HEAD_BYTES, every_key, locate
+from kvstore.storage.state.long_keys import every_key, locate
+from kvstore.storage.state.lookup import find, find_some
 from kvstore.storage.state.memtable import MemTable
 from kvstore.storage.state.range_view import LayeredView
-from kvstore.storage.state.record_cache import RecordCache
-from kvstore.storage.state.shared_values import SHARED_BYTES_MIN, expand
+from kvstore.storage.state.record_cache import ENTRY_OVERHEAD_BYTES, RecordCache
+from kvstore.storage.state.shared_values import SHARED_BYTES_MIN
 from kvstore.storage.state.snapshot_reader import LmdbSnapshot
 from kvstore.storage.state.tables import Tables
 from kvstore.storage.state.window import read_window
@@ -84,7 +87,7 @@ from kvstore.storage.writer import OnCommit, Writer, WriterThread
 
 SOME_SESSIONS_BYTES = MIB  # size limit of one `some_sessions` call
 PRELOAD_SHARE = 4  # one write's records take at most this part of the cache
-PRELOAD_STEP_BYTES = 64 * KIB  # in the cache, which is about 150 small records
+PRELOAD_STEP_KEYS, PRELOAD_STEP_BYTES = 128, 64 * KIB
 PAGE_SHARED_BY = 4  # below this many leaf pages per changed key, changes are likely to share pages
 
 _Submitted = tuple[StateJob | DefragJob, list[int]]
@@ -181,65 +184,69 @@ class EnvStateStore(ABC):
             held = tables.frozen.data.get(key, ABSENT)
         if held is ABSENT:
             record = self._cache.records.get(key, ABSENT)
-            return record if record is not ABSENT else self._find(key)
+            return record if record is not ABSENT else find(self._txn, key)
         return tables.settle(key) if type(held) is BlindPut else held
 
     def _find(self, key: bytes) -> Record | None:
-        """Read the key from LMDB. Raises DamagedRecord."""
-        stored = DATA + key
-        try:
-            raw = self._txn.get(stored if len(stored) <= HEAD_BYTES else locate(stored))
-        except DamagedRecord as error:
-            error.data_key = without_plane(key)  # a long key's place does not tell it
-            raise
-        if raw is None:
-            return None
-        return records.decode_data(stored, expand(self._txn, stored, raw) if raw >= MARK else raw)
+        return find(self._txn, key)
 
     def get_many(self, keys: Sequence[bytes]) -> list[Record | None]:
         """Read keys and cache them, unlike `get`, whose keys are usually overwritten next. Raises DamagedRecord."""
         tables = self._tables
         active = tables.active.data
         frozen = tables.frozen.data if tables.frozen is not None else None
-        cache = self._cache
-        cached = cache.records
-        missed = 0
+        cached = self._cache.records
         found: list[Record | None] = []
+        missed: Known = {}
         for key in keys:
             held = active.get(key, ABSENT)
-            if held is ABSENT and frozen is not None:
-                held = frozen.get(key, ABSENT)
-            if type(held) is BlindPut:
-                record = tables.settle(key)
-            elif held is not ABSENT:
-                record = held
-            else:
-                record = cached.get(key, ABSENT)
-                if record is ABSENT:
-                    record = self._find(key)
-                    missed += 1
-                    cache.countdown -= 1
-                    if cache.countdown <= 0:
-                        cache.countdown = cache.every
-                        cache.add(key, record)
-            found.append(record)
-        cache.note(len(keys), missed)
+            if held is ABSENT:
+                if frozen is None or (held := frozen.get(key, ABSENT)) is ABSENT:
+                    held = cached.get(key, ABSENT)
+                if held is ABSENT:
+                    missed[key] = None
+            found.append(tables.settle(key) if type(held) is BlindPut else held)
+        if missed:
+            missed = find_some(self._txn, sorted(missed), sys.maxsize)
+            found = list(map(missed.get, keys, found))
+        self._cache.note(len(keys), missed)
         return found
 
+    def find_many(self, keys: Sequence[bytes], bytes_max: int) -> Known:
+        """Raises DamagedRecord."""
+        held: dict[bytes, Held] = {}
+        for layer in self._in_memory():
+            if some := list(filter(layer.__contains__, keys)):
+                held.update(zip(some, map(layer.__getitem__, some), strict=True))
+                keys = list(filterfalse(held.__contains__, keys))
+        if BlindPut in map(type, held.values()):
+            held.update({key: self._tables.settle(key) for key, one in held.items() if type(one) is BlindPut})
+        found = cast(Known, held)
+        if keys:
+            found |= find_some(self._txn, sorted(dict.fromkeys(keys)), bytes_max - value_bytes(found.values()))
+        return found
+
+    def _in_memory(self) -> list[Mapping[bytes, Held]]:
+        """The records that need no lookup, newest first."""
+        active, frozen = self._tables.active, self._tables.frozen
+        layers: list[Mapping[bytes, Held]] = [active.data, {} if frozen is None else frozen.data, self._cache.records]
+        return list(filter(None, layers))
+
     def preload(self, keys: Sequence[bytes]) -> Iterator[None]:
-        tables, cache = self._tables, self._cache
-        room, step = cache.bytes_max // PRELOAD_SHARE, 0
-        for key in keys:
-            if key in tables.active.data or key in cache.records or (tables.frozen and key in tables.frozen.data):
-                continue
+        cache, left = self._cache, sorted(dict.fromkeys(keys))
+        room, at = cache.bytes_max // PRELOAD_SHARE, 0
+        while at < len(left) and room > 0:
+            half = room // 2  # for the values of a step, and as much for the rest of its records
+            wanted = some = left[at : at + min(PRELOAD_STEP_KEYS, 1 + half // ENTRY_OVERHEAD_BYTES)]
+            for layer in self._in_memory():  # they may have changed since the last step
+                wanted = list(filterfalse(layer.__contains__, wanted))
             try:
-                size = cache.add(key, self._find(key))
+                found = find_some(self._txn, wanted, min(PRELOAD_STEP_BYTES, half))
             except DamagedRecord:
                 return  # the write reports it, if it needs the record
-            if (room := room - size) <= 0:
-                return
-            if (step := step + size) >= PRELOAD_STEP_BYTES:
-                step = 0
+            room -= cache.add(found)
+            at += len(some) if len(found) == len(wanted) else some.index(wanted[len(found)])
+            if found and at < len(left):
                 yield
 
     def put(self, key: bytes, record: Record) -> Held:
@@ -257,20 +264,20 @@ class EnvStateStore(ABC):
             self._recount(key, exists=True)
         return self._tables.active.put_blind(key, value, revision)
 
-    def overwrite(self, key: bytes, value: bytes, revision: int) -> tuple[Record, Record | None, Held]:
+    def overwrite(
+        self, key: bytes, value: bytes, revision: int, old: Record | None = ABSENT
+    ) -> tuple[Record, Record | None, Held]:
         """Raises DamagedRecord."""
-        tables = self._tables
-        active = tables.active
+        active = self._tables.active
         held = active.data.get(key)
         if type(held) is Record:
             record = active.data[key] = Record(value, revision, held.create_revision, held.version + 1)
             active.commands += 1
             active.bytes += len(value) - len(held.value)
             return record, held, held
-        if tables.frozen is None and not self._cache.records and key not in active.data:
-            old = self._find(key)
-        else:
+        if old is ABSENT:
             old = self.get(key)
+        if self._cache.records:
             self._cache.forget(key)
         if old is None:
             record = Record(value, revision, revision, 1)
@@ -279,6 +286,16 @@ class EnvStateStore(ABC):
         else:
             record = Record(value, revision, old.create_revision, old.version + 1)
         return record, old, active.put(key, record)
+
+    def put_many(self, records: Mapping[bytes, Record], olds: Known) -> list[Held]:
+        self._cache.forget_many(records)
+        if self._counts.bounds:
+            for key in records:
+                if key not in olds:
+                    self._recount(key, exists=True)
+                elif olds[key] is None:
+                    self._counts.add(key, 1)
+        return self._tables.active.put_many(records)
 
     def delete(self, key: bytes, moved_bytes: int = 0) -> Held:
         if self._cache.records:
@@ -289,6 +306,17 @@ class EnvStateStore(ABC):
         if (held := active.put(key, None)) is ABSENT:
             active.moved_bytes += moved_bytes
         return held
+
+    def delete_many(self, olds: Mapping[bytes, Record], *, moved: bool) -> list[Held]:
+        self._cache.forget_many(olds)
+        if self._counts.bounds:
+            for key in olds:
+                self._counts.add(key, -1)
+        active = self._tables.active
+        helds = active.put_many(dict.fromkeys(olds))
+        if moved:
+            active.moved_bytes += value_bytes(new_to_table(olds.values(), helds))
+        return helds
 
     def undo(self, key: bytes, held: Held) -> None:
         if self._counts.bounds:
@@ -346,9 +374,7 @@ class EnvStateStore(ABC):
         place = locate(DATA + key)
         if place < self.listed_to and not any(self._txn.listed(place, place + b"\0")):
             return None
-        raw = self._txn.unverified(place) or b""
-        whole = reduced.parse(place, raw)
-        return max(0, records.data_bytes(b"", whole.size if whole else len(raw)))
+        return max(0, records.value_size(reduced.whole_size(place, self._txn.unverified(place) or b"")))
 
     def is_unflushed(self, key: bytes) -> bool:
         return any(key in table.data for table in (self._tables.frozen, self._tables.active) if table is not None)
