@@ -27,8 +27,8 @@ BUGS = (
             Edit("kvstore.state.apply:Executor._batch_reads", "if not _holds(inner, old):", "if False:"),
             Edit(
                 "kvstore.state.apply:Executor._batch",
-                "value = None if isinstance(inner, Delete) else inner.value",
-                "value = None if isinstance(inner, Delete) else inner.value\n"
+                "known.pop(key, ABSENT)",
+                "known.pop(key, ABSENT)\n"
                 "        if isinstance(inner, Cas) and not _holds(inner, self.store.get(key)):\n"
                 "            self.revision = revision\n"
                 "            return Mismatch(len(results), self.store.get(key))",

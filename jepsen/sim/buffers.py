@@ -15,7 +15,9 @@ SMALL = {
     "kvstore.replica.timer_queue.POOL_BYTES": 500,
     "kvstore.service.watch.deltas.PAGE_BYTES": 4_000,
     "kvstore.service.watch.recent.BYTES_MAX": 4_000,
+    "kvstore.state.apply.Executor.many_keys": 1,
     "kvstore.state.history_reads.READ_BYTES_MAX": 16_000,
+    "kvstore.storage.state.lookup.TOGETHER_KEYS_MIN": 1,
 }
 SMALL_DELETES = {
     "kvstore.state.nested.SPREAD_KEYS": 1,
@@ -28,7 +30,10 @@ SMALL_DELETES = {
 
 @contextmanager
 def small_buffers(*, deletes: bool = False) -> Iterator[None]:
-    """Slow readers then run out of credit, and catch up from history in several pages. Most timers are not held."""
+    """Slow readers then run out of credit, and catch up from history in several pages. Most timers are not held.
+
+    Writes and lookups of any size take the paths for many keys.
+    """
     with ExitStack() as stack:
         for name, value in (SMALL | SMALL_DELETES if deletes else SMALL).items():
             stack.enter_context(patch(name, value))

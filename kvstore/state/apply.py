@@ -14,8 +14,11 @@ Invariant: all writes are within the shard's range at that index, so replay cann
 from __future__ import annotations
 
 import re
-from collections.abc import Sequence
-from typing import Final
+from bisect import bisect_left
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from itertools import accumulate, compress, filterfalse, repeat, starmap
+from operator import attrgetter, itemgetter
+from typing import Final, cast
 
 from kvstore.base.errors import Code
 from kvstore.base.limits import KEY_BYTES_MAX, KEYSPACE_PREFIX_BYTES, LONG_KEY_BYTES_MAX
@@ -35,6 +38,7 @@ from kvstore.operations import (
     Found,
     Get,
     Incr,
+    Item,
     LeasedPut,
     Mismatch,
     Mutation,
@@ -53,11 +57,13 @@ from kvstore.operations import (
 )
 from kvstore.operations.clipping import fits
 from kvstore.operations.etcd import NestedTxn
+from kvstore.operations.mirror import MirroredKey
 from kvstore.operations.snapshots import ChangePin, Lifetime, ReadPin
 from kvstore.operations.traits import Access
 from kvstore.operations.two_phase import Prepare
 from kvstore.state import change_limits
-from kvstore.state.change_log import ChangeLog, EtcdChangeLog, lease_note, ttl_note
+from kvstore.state.change_limits import REPLACED_BYTES_MAX
+from kvstore.state.change_log import PREVIOUS_BYTES_MAX, ChangeLog, EtcdChangeLog, lease_note, ttl_note
 from kvstore.state.data import ShardData
 from kvstore.state.deletion import Deletion
 from kvstore.state.history import Settings
@@ -68,7 +74,8 @@ from kvstore.state.maintenance import NEVER_CORRECTED, RULES_0_4
 from kvstore.state.reads import next_key
 from kvstore.state.shard_meta import StateLimits
 from kvstore.state.timers import Timers
-from kvstore.storage.protocol import ABSENT, BlindPut, Held, Record
+from kvstore.storage.planes import KEY_LEASES, TIMERS
+from kvstore.storage.protocol import ABSENT, BlindPut, Held, Known, Record, new_to_table, value_bytes
 
 STALE_ROUTE: Final = Failure(int(Code.STALE_ROUTE), "The route is out of date: the shard's range has changed.")
 ANSWERS_TOO_LARGE: Final = Failure(
@@ -78,13 +85,18 @@ BATCH_TOO_LARGE: Final = Failure(
     int(Code.TOO_LARGE), "The values that this batch reads are too large for one response."
 )
 FEW_WRITES: Final = 8  # cannot exceed change_limits.REPLACED_BYTES_MAX, since no request exceeds 8 MiB
-_TIMED: Final = (TimedPut, TimedCas)
 _WRITES: Final = (Put, Delete, Cas)
+_KEY, _VALUE, _PREVIOUS = attrgetter("key"), attrgetter("value"), attrgetter("previous")
+_RECORD_FIELDS = attrgetter(*Record.__struct_fields__)
+_USER_KEY = itemgetter(slice(KEYSPACE_PREFIX_BYTES, None))
 _INTEGER: Final = re.compile(rb"-?[0-9]{1,19}")
 
 
 class Executor:
     """Executes operations on the store under the rules of one descriptor. Knows nothing of sessions."""
+
+    many_keys = 8
+    """From this many keys on, an operation changes them together. No result depends on it."""
 
     __slots__ = (
         "_fresh_bytes_before",
@@ -199,14 +211,17 @@ class Executor:
         """Whether the entry has replaced so much data that further changes must wait for another."""
         return self.log is not None and self.log.previous_bytes > self.log.full_bytes
 
-    def oversize(self, writes: Sequence[Put | Delete | Cas]) -> Failure | None:
-        """Why history could not hold these writes as one revision."""
+    def oversize(self, writes: Sequence[Put | Delete | Cas], known: Known) -> Failure | None:
+        """Why history could not hold these writes as one revision. Adds the records that it reads to `known`."""
         if self.rules < RULES_0_4 or self.settings is None or len(writes) <= (1 if self.settings.etcd else FEW_WRITES):
             return None
-        sizes = [(one.key, len(getattr(one, "value", None) or b"")) for one in writes]
-        if refused := change_limits.oversize(self.store, self.prefix, sizes, etcd=self.settings.etcd):
+        keys, values = self.full_keys(map(_KEY, writes)), [getattr(one, "value", None) or b"" for one in writes]
+        if refused := change_limits.oversize(self.store, keys, values, known, etcd=self.settings.etcd):
             self.budget = 0  # the entry has read enough
         return refused
+
+    def full_keys(self, user_keys: Iterable[bytes]) -> list[bytes]:
+        return list(map(self.prefix.__add__, user_keys))
 
     def are_simple(self, operations: Sequence[Mutation | ReadOperation | Condition]) -> bool:
         """Whether each operation has one short key in the shard and no lifetime, or is a Txn of such steps in an
@@ -281,25 +296,102 @@ class Executor:
                 return self._set_ttl(operation)
         raise AssertionError(f"{type(operation).__name__} is executed by state/dispatch.py")
 
-    def write(self, key: bytes, value: bytes, revision: int, ttl_ms: int = 0) -> None:
-        """Write a full key, which must be in the shard. This is the hot path."""
+    def read(self, key: bytes, known: Known) -> Record | None:
+        """The record of a full key, for an operation that has written nothing yet. It looks each key up once."""
+        record = known.get(key, ABSENT)
+        if record is ABSENT:
+            record = known[key] = self.store.get(key)
+        return record
+
+    def write(self, key: bytes, value: bytes, revision: int, ttl_ms: int = 0, old: Record | None = ABSENT) -> None:
+        """Write a full key, which must be in the shard. `old` is its record, if the caller has read it."""
         if ttl_ms or self.timers.elapsed or self.leases.has_keys:
             self._time(key, ttl_ms, may_be_leased=self._record_lifetime(key, revision))
         store, log = self.store, self.log
         if log is None:
             held = store.put_blind(key, value, revision)
         else:
-            record, old, held = store.overwrite(key, value, revision)
+            record, old, held = store.overwrite(key, value, revision, old)
             log.add(Change(key[KEYSPACE_PREFIX_BYTES:], revision, record, old))
         self._undo.append((key, held))
         if held is ABSENT:
             self.fresh_bytes += len(key) + len(value)
 
+    def put_each(self, user_keys: list[bytes], values: list[bytes]) -> range | None:
+        """Write each key at the next revision, and return these. None, without any effect, if it takes `write`."""
+        log, (start, end) = self.log, self.user_bounds
+        if log is None or self.entry_is_full() or min(user_keys) < start or (end and max(user_keys) >= end):
+            return None
+        revisions = range(self.revision + 1, self.revision + 1 + len(values))
+        room = min(log.full_bytes, PREVIOUS_BYTES_MAX) - log.previous_bytes
+        if not self._write_many(user_keys, values, revisions, {}, room):
+            return None
+        self.revision = revisions[-1]
+        return revisions
+
+    def put_together(self, user_keys: list[bytes], values: list[bytes], known: Known) -> int:
+        """Write keys of the shard at the next revision, and return it."""
+        revision = self.revision + 1
+        revisions, is_many = [revision] * len(values), len(values) >= self.many_keys
+        if not (is_many and self._write_many(user_keys, values, revisions, known, REPLACED_BYTES_MAX)):
+            for key, value in zip(self.full_keys(user_keys), values, strict=True):
+                self.write(key, value, revision, 0, known.pop(key, ABSENT))
+        self.revision = revision
+        if self.log is not None:
+            self.log.combine(revision, leased=False)
+        return revision
+
+    def _write_many(
+        self, user_keys: list[bytes], values: list[bytes], revisions: Sequence[int], known: Known, room: int
+    ) -> bool:
+        """`write` for all keys, or for none: not without a log, if one has a lifetime, or if they replace over `room`.
+
+        Invariant: the records and the history are exactly those that `write` gives.
+        """
+        if (log := self.log) is None:
+            return False
+        keys = self.full_keys(user_keys)
+        if unknown := list(filterfalse(known.__contains__, keys)):
+            known |= self.store.find_many(unknown, room)
+        written: dict[bytes, Record] = {}
+        changes = []
+        for user_key, key, value, revision in zip(user_keys, keys, values, revisions, strict=True):
+            old = written.get(key) or known.get(key)
+            if old and old.version:  # a lost record's placeholder has none
+                record = written[key] = Record(value, revision, old.create_revision, old.version + 1)
+            else:
+                record = written[key] = Record(value, revision, revision, 1)
+            changes.append(Change(user_key, revision, record, old))
+        replaced = value_bytes(map(_PREVIOUS, changes))
+        if replaced > room or not self._are_permanent(keys):  # `known` lacks keys only in the first case
+            return False
+        self.put_many(written, known)
+        log.add_all(changes, replaced)
+        return True
+
+    def put_many(self, records: Mapping[bytes, Record], known: Known) -> None:
+        """Store records under full keys. The caller sees to their lifetimes and the history."""
+        helds = self.store.put_many(records, known)
+        self._undo += zip(records, helds, strict=True)
+        self.fresh_bytes += sum(map(len, new_to_table(records, helds)))
+        self.fresh_bytes += value_bytes(new_to_table(records.values(), helds))
+
+    def _are_permanent(self, keys: list[bytes]) -> bool:
+        """Whether none of these full keys has a TTL or a lease. If so, it has done what `_time` would do for each."""
+        for plane in [TIMERS] * bool(self.timers.elapsed) + [KEY_LEASES] * self.leases.has_keys:
+            if any(self.store.find_many(list(map(plane.__add__, keys)), 0).values()):
+                return False
+        if self.leases.has_keys:
+            self.leases.detach(keys[0], may_be_leased=False)
+        return True
+
     def _replace(self, key: bytes, value: bytes, old: Record | None) -> Record:
         """Write a key whose record was just read, at the next revision."""
         self.revision = revision = self.revision + 1
         record = BlindPut(value, revision, revision, 1).on(old)
-        self._note(key, value, self.store.put(key, record))
+        self._undo.append((key, held := self.store.put(key, record)))
+        if held is ABSENT:
+            self.fresh_bytes += len(key) + len(value)
         if self.log is not None:
             self.log.add(Change(key[KEYSPACE_PREFIX_BYTES:], revision, record, old))
         return record
@@ -407,20 +499,16 @@ class Executor:
             return self.is_locked(home)
         return any(type(one) is LeasedPut and one.lease == lease for one in self.deletion.intents)
 
-    def place(self, key: bytes, record: Record, ttl_ms: int) -> None:
-        """Store another cluster's record under a full key. It takes no revision, so the caller ends the history."""
-        self._note(key, record.value, self.store.put(key, record))
-        self._time(key, ttl_ms)
+    def place(self, keys: list[bytes], records: Iterable[Record], ttls_ms: list[int], known: Known) -> None:
+        """Store another cluster's records under full keys. They take no revision, so the caller ends the history."""
+        self.put_many(dict(zip(keys, records, strict=True)), known)
+        if any(ttls_ms) or len(keys) < self.many_keys or not self._are_permanent(keys):
+            for key, ttl_ms in zip(keys, ttls_ms, strict=True):
+                self._time(key, ttl_ms)
 
     def put_internal(self, key: bytes, record: Record) -> None:
         """Write a record of storage/planes as part of the entry."""
         self._undo.append((key, self.store.put(key, record)))
-
-    def _note(self, key: bytes, value: bytes, held: Held) -> None:
-        """Account for a put; `held` is the store's undo record."""
-        self._undo.append((key, held))
-        if held is ABSENT:
-            self.fresh_bytes += len(key) + len(value)
 
     def remove(self, key: bytes, old: Record) -> None:
         """Delete a key at the next revision, which the caller then takes."""
@@ -429,16 +517,17 @@ class Executor:
         if self.log is not None:
             self.log.add(Change(key[KEYSPACE_PREFIX_BYTES:], self.revision + 1, None, old))
 
-    def remove_all(self, pairs: Sequence[tuple[bytes, Record]], *, has_lifetimes: bool) -> None:
-        """`remove` for each pair, but faster if none of them can have a TTL or a lease."""
-        log, revision, delete = self.log, self.revision + 1, self.store.delete
-        if log is None or has_lifetimes:
-            for key, old in pairs:
+    def remove_all(self, olds: Mapping[bytes, Record], *, has_lifetimes: bool) -> None:
+        """`remove` for each key, but faster if none of them can have a TTL or a lease."""
+        log = self.log
+        if has_lifetimes:
+            for key, old in olds.items():
                 self.remove(key, old)
             return
-        self._undo.extend((key, delete(key, len(old.value))) for key, old in pairs)
-        log.changes += [Change(key[KEYSPACE_PREFIX_BYTES:], revision, None, old) for key, old in pairs]
-        log.previous_bytes += sum([len(old.value) for _, old in pairs])
+        self._undo += zip(olds, self.store.delete_many(olds, moved=log is not None), strict=True)
+        if log is not None:
+            changes = map(Change, map(_USER_KEY, olds), repeat(self.revision + 1), repeat(None), olds.values())
+            log.add_all(list(changes), value_bytes(olds.values()))
 
     def _incr(self, operation: Incr) -> Result:
         if self.budget <= 0:
@@ -483,28 +572,30 @@ class Executor:
     def _batch(self, operation: Batch) -> Result:
         if self.budget <= 0:
             return ANSWERS_TOO_LARGE
-        reads = self._batch_reads(operation)
+        known: Known = {}
+        if set(map(type, operation.operations)) == {Put}:
+            puts = cast(list[Put], operation.operations)
+            if refused := self.oversize(puts, known):
+                return refused
+            revision = self.put_together(list(map(_KEY, puts)), list(map(_VALUE, puts)), known)
+            return BatchDone(revision, [revision] * len(puts))
+        reads = self._batch_reads(operation, known)
         if not isinstance(reads, list):
             return reads
-        if refused := self.oversize([one for one in operation.operations if isinstance(one, _WRITES)]):
+        if refused := self.oversize([one for one in operation.operations if isinstance(one, _WRITES)], known):
             return refused
         revision = self.revision + 1  # of the batch, if it changes anything
         results: list[int | Found | None] = []
         changed = False
         for inner in operation.operations:
-            if type(inner) is Put:  # an isinstance check that fails is slow for a Struct
-                self.write(self.prefix + inner.key, inner.value, revision)
-                results.append(revision)
-                changed = True
-                continue
-            if isinstance(inner, Get):
+            if type(inner) is Get:  # an isinstance check that fails is slow for a Struct
                 results.append(reads[len(results)])
                 continue
             key = self.prefix + inner.key
-            value = None if isinstance(inner, Delete) else inner.value
+            value, old = getattr(inner, "value", None), known.pop(key, ABSENT)
             if value is not None:
-                self.write(key, value, revision, inner.ttl_ms if isinstance(inner, _TIMED) else 0)
-            elif (old := self.store.get(key)) is not None:
+                self.write(key, value, revision, getattr(inner, "ttl_ms", 0), old)
+            elif (old := self.store.get(key) if old is ABSENT else old) is not None:
                 self.remove(key, old)
             else:
                 results.append(0)
@@ -514,10 +605,10 @@ class Executor:
         if changed:
             self.revision = revision
             if self.log is not None:
-                self.log.combine(revision)
+                self.log.combine(revision, leased=False)
         return BatchDone(revision if changed else 0, results)
 
-    def _batch_reads(self, operation: Batch) -> list[Found | None] | Mismatch | Failure:
+    def _batch_reads(self, operation: Batch, known: Known) -> list[Found | None] | Mismatch | Failure:
         """Return the Get results by batch position, or the reason to reject the batch: the first failed condition, or
         values too large for a response."""
         reads: list[Found | None] = []
@@ -527,12 +618,12 @@ class Executor:
             if type(inner) is Put:
                 pass
             elif isinstance(inner, Cas):
-                old = self.store.get(self.prefix + inner.key)
+                old = self.read(self.prefix + inner.key, known)
                 if not _holds(inner, old):
                     self.budget -= len(old.value) if old is not None else 0
                     return Mismatch(place, old)
             elif isinstance(inner, Get):
-                current = self.store.get(self.prefix + inner.key)
+                current = self.read(self.prefix + inner.key, known)
                 budget -= len(current.value) if current is not None else 0
                 if budget < 0:
                     alone = self.budget == self.limits.result_bytes_max
@@ -556,15 +647,14 @@ class Executor:
             limit = operation.limit - deleted
             pairs, more = self.store.scan(start, end, limit=limit, bytes_max=bytes_max - bytes_read)
             assert pairs or not more
-            for place, (key, record) in enumerate(pairs):
-                self.remove(key, record)
-                deleted += 1
-                bytes_read += len(key) + len(record.value)
-                if bytes_read >= bytes_max:
-                    more = more or place + 1 < len(pairs)
-                    break
             if pairs:
-                cursor = next_key(key[KEYSPACE_PREFIX_BYTES:], self.key_bytes_max)
+                totals = list(accumulate([len(key) + len(record.value) for key, record in pairs]))
+                olds = dict(pairs[: bisect_left(totals, bytes_max - bytes_read) + 1])
+                keys = list(olds)
+                self.remove_all(olds, has_lifetimes=len(keys) < self.many_keys or not self._are_permanent(keys))
+                deleted, bytes_read = deleted + len(keys), bytes_read + totals[len(keys) - 1]
+                more = more or len(keys) < len(pairs)
+                cursor = next_key(keys[-1][KEYSPACE_PREFIX_BYTES:], self.key_bytes_max)
                 if cursor is None:
                     break
                 start = self.prefix + cursor
@@ -575,16 +665,16 @@ class Executor:
         return RangeDeleted(deleted, self.revision if deleted else 0, cursor)
 
     def _restore(self, operation: Restore) -> Restored:
-        written = len(self._undo)
-        ttls_ms = operation.ttls_ms if isinstance(operation, TimedRestore) else [0] * len(operation.records)
-        assert len(ttls_ms) == len(operation.records)
-        for item, ttl_ms in zip(operation.records, ttls_ms, strict=True):
-            key = self.prefix + item.key
-            old = self.store.get(key)
-            if old is not None and old.mod_revision >= item.mod_revision:
-                continue
-            self.place(key, Record(item.value, item.mod_revision, item.create_revision, item.version), ttl_ms)
-        if self.settings is not None and len(self._undo) > written:
+        keys = self.full_keys(map(_KEY, operation.records))
+        ttls_ms = operation.ttls_ms if isinstance(operation, TimedRestore) else [0] * len(keys)
+        newer = self._are_newer(keys, operation.records, known := self.store.find_many(keys, REPLACED_BYTES_MAX))
+        self.place(
+            list(compress(keys, newer)),
+            records_of(compress(operation.records, newer)),
+            list(compress(ttls_ms, newer)),
+            known,
+        )
+        if self.settings is not None and any(newer):
             # Records with old revisions cannot be events. A new revision without history ends every earlier position.
             self.raise_revision(self.revision + 1)
             if self.log is not None:
@@ -593,6 +683,23 @@ class Executor:
         self.uncounted -= 1  # counts as one write, like a batch
         end = self.end[KEYSPACE_PREFIX_BYTES:] if self.end.startswith(self.prefix) else b""
         return Restored(self.revision, end)
+
+    def _are_newer(self, keys: list[bytes], items: list[Item], known: Known) -> list[bool]:
+        """Whether each item is newer than the record of its key, and than the earlier items with that key."""
+        if len(known) == len(keys) and not any(known.values()):
+            return [True] * len(keys)
+        latest: dict[bytes, Record | Item] = {}
+        newer = []
+        for key, item in zip(keys, items, strict=True):
+            old = latest.get(key) or (known[key] if key in known else self.store.get(key))
+            newer.append(old is None or old.mod_revision < item.mod_revision)
+            if newer[-1]:
+                latest[key] = item
+        return newer
+
+
+def records_of(items: Iterable[Item | MirroredKey]) -> Iterator[Record]:
+    return starmap(Record, map(_RECORD_FIELDS, items))
 
 
 def _holds(operation: Cas, old: Record | None) -> bool:

@@ -7,14 +7,16 @@ Invariant: no refusal depends on a watch: only replicas that are observed collec
 from __future__ import annotations
 
 from collections.abc import Iterable
+from itertools import filterfalse
 from typing import Final
 
 from kvstore.base.errors import Code
-from kvstore.base.limits import MIB, TXN_VISITED_BYTES_MAX, TXN_VISITED_KEYS_MAX
+from kvstore.base.limits import KEYSPACE_PREFIX_BYTES, MIB, TXN_VISITED_BYTES_MAX, TXN_VISITED_KEYS_MAX
 from kvstore.operations import Failure
 from kvstore.state.change_log import CHANGE_BYTES, REVISION_BYTES_MAX
 from kvstore.state.data import ShardData
 from kvstore.state.history import LARGE_BYTES
+from kvstore.storage.protocol import Known, value_bytes
 
 REPLACED_BYTES_MAX = TXN_VISITED_BYTES_MAX  # the old values of one revision; as much as a transaction may read
 ENTRY_REPLACED_BYTES_MAX = 64 * MIB  # once an entry has replaced more, its remaining writes are refused
@@ -34,21 +36,21 @@ CHANGES_TOO_LARGE: Final = Failure(
 )
 
 
-def oversize(store: ShardData, prefix: bytes, writes: Iterable[tuple[bytes, int]], *, etcd: bool) -> Failure | None:
-    """Why one revision cannot make these writes, each a user key with the size of its new value.
+def oversize(
+    store: ShardData, keys: list[bytes], values: Iterable[bytes], known: Known, *, etcd: bool
+) -> Failure | None:
+    """Why one revision cannot give these full keys these values. Adds the records that it reads to `known`.
 
     An etcd keyspace has the lower limit, because etcd's clients expect a revision in one response.
     """
-    sizes = dict(writes)
+    sizes = dict(zip(keys, map(len, values), strict=True))
     room = REPLACED_BYTES_MAX
     if etcd:
-        new_bytes = sum([CHANGE_BYTES + len(key) + size for key, size in sizes.items()])
+        new_bytes = (CHANGE_BYTES - KEYSPACE_PREFIX_BYTES) * len(sizes) + sum(map(len, sizes)) + sum(sizes.values())
         room = REVISION_BYTES_MAX - new_bytes
-    for key in sizes:
-        if (old := store.get(prefix + key)) is not None:
-            room -= len(old.value)
-        if room < 0:
-            return CHANGES_TOO_LARGE if etcd else REPLACES_TOO_MUCH
+    known |= store.find_many(list(filterfalse(known.__contains__, sizes)), room)
+    if value_bytes(map(known.get, sizes)) > room:
+        return CHANGES_TOO_LARGE if etcd else REPLACES_TOO_MUCH
     return None
 
 

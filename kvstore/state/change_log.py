@@ -16,9 +16,10 @@ Invariant: changes that exceed a bound are never dropped silently: `complete` tu
 from __future__ import annotations
 
 import sys
+from bisect import bisect_left
 from collections.abc import Callable, Iterable
-from itertools import groupby
-from operator import attrgetter
+from itertools import accumulate, groupby
+from operator import attrgetter, lt
 from typing import TypeVar
 
 import msgspec
@@ -40,6 +41,7 @@ INDEX, PART = 1, 2  # the `version` of these records; that of an ordinary block 
 assert BLOCK_BYTES <= REVISION_BYTES_MAX  # only a single revision is ever divided
 
 T = TypeVar("T")
+_KEY, _REVISION = attrgetter("key"), attrgetter("revision")
 
 
 class PinnedChange(Change, gc=False, frozen=True):
@@ -75,23 +77,33 @@ class ChangeLog(msgspec.Struct, eq=False, gc=False):
                 return
         self.changes.append(change)
 
+    def add_all(self, changes: list[Change], previous_bytes: int) -> None:
+        """`add` for changes of keys that had no lease, given the size of their previous values."""
+        if self.previous_bytes + previous_bytes > PREVIOUS_BYTES_MAX:
+            for change in changes:
+                self.add(change)
+        else:
+            self.changes += changes
+            self.previous_bytes += previous_bytes
+
     def events(self) -> list[Change]:
         return [one for one in self.changes if not is_note(one)] if self.takes_notes else self.changes
 
-    def combine(self, revision: int) -> None:
-        """Reduce the writes of the latest revision to their net effect, in key order."""
+    def combine(self, revision: int, *, leased: bool) -> None:
+        """Reduce the writes of the latest revision to their net effect, in key order.
+
+        Call this once its keys are attached to their leases. `leased`: any of them may have one.
+        """
         changes = self.changes
-        at = len(changes) - 1
-        while at > 0 and changes[at - 1].revision == revision and changes[at - 1].key < changes[at].key:
-            at -= 1
-        if at <= 0 or changes[at - 1].revision != revision:
-            return  # the keys are distinct and in order
-        net: dict[bytes, Change] = {}
-        while changes and changes[-1].revision == revision:
-            change = changes.pop()
-            later = net.get(change.key)
-            net[change.key] = change if later is None else Change(change.key, revision, later.record, change.previous)
-        changes += [net[key] for key in sorted(net) if net[key].record or net[key].previous]
+        if len(changes) < 2 or changes[-2].revision != revision:
+            return
+        first = bisect_left(changes, revision, key=_REVISION)
+        latest = sorted(changes[first:], key=_KEY)  # which keeps the order of each key's writes
+        if len(set(map(_KEY, latest))) < len(latest):
+            writes = [list(group) for _, group in groupby(latest, _KEY)]
+            net = [Change(one[0].key, revision, one[-1].record, one[0].previous) for one in writes]
+            latest = [one for one in net if one.record or one.previous]
+        changes[first:] = latest
 
     def blocks(self, origin: int) -> list[tuple[bytes, Record]]:
         """The records to store. Check `complete` afterwards."""
@@ -109,7 +121,7 @@ class ChangeLog(msgspec.Struct, eq=False, gc=False):
         return self._several_blocks(origin)
 
     def _several_blocks(self, origin: int) -> list[tuple[bytes, Record]]:
-        revisions = [list(group) for _, group in groupby(self.changes, attrgetter("revision"))]
+        revisions = [list(group) for _, group in groupby(self.changes, _REVISION)]
         records: list[tuple[bytes, Record]] = []
         for size, changes in _packed(revisions):
             last = changes[-1].revision
@@ -149,21 +161,17 @@ class EtcdChangeLog(ChangeLog, kw_only=True, gc=True):
             self.previous_lease = 0
         ChangeLog.add(self, change)
 
-    def combine(self, revision: int) -> None:
-        """Call this once the revision's keys are attached to their leases."""
+    def combine(self, revision: int, *, leased: bool) -> None:
         changes = self.changes
-        first = len(changes)
-        while first and changes[first - 1].revision == revision:
-            first -= 1
+        first = bisect_left(changes, revision, key=_REVISION)
         orders: dict[bytes, int] = {}
         if len(changes) - first > 1:
-            order, last = 0, b""
-            for change in changes[first:]:
-                order += change.key < last  # ascending keys share a number, so most changes need none
-                orders[change.key], last = order, change.key
-            super().combine(revision)
-        for at, change in enumerate(changes[first:], first):
-            lease, order = self.lease_of(change.key) if change.record else 0, orders.get(change.key, 0)
+            keys = list(map(_KEY, changes[first:]))
+            if any(descents := list(map(lt, keys[1:], keys))):  # ascending keys share a number, so most need none
+                orders = dict(zip(keys, accumulate(descents, initial=0), strict=True))
+            super().combine(revision, leased=leased)
+        for at, change in enumerate(changes[first:] if leased or orders else (), first):
+            lease, order = self.lease_of(change.key) if leased and change.record else 0, orders.get(change.key, 0)
             if lease or order:
                 changes[at] = _annotated(change, lease, change.previous_lease, order)
 

@@ -12,7 +12,7 @@ import operator
 from collections.abc import Iterator, Sequence
 from heapq import merge
 from itertools import islice
-from typing import Final
+from typing import Final, cast
 
 import msgspec
 
@@ -44,6 +44,7 @@ from kvstore.operations.two_phase import BranchResults
 from kvstore.state.apply import ANSWERS_TOO_LARGE, Executor
 from kvstore.state.locks import Intent
 from kvstore.state.reads import next_key
+from kvstore.storage.protocol import ABSENT, Known
 
 READS_TOO_MUCH: Final = Failure(
     int(Code.TOO_LARGE),
@@ -84,33 +85,37 @@ def execute_txn(executor: Executor, txn: Txn) -> TxnDone | Failure:
         return plan.results
     if plan.result_bytes and (refused := evaluation.charge(plan.result_bytes)):
         return refused
-    apply_intents(executor, plan.intents)
+    apply_intents(executor, plan.intents, evaluation.known)
     return TxnDone(failed, plan.results)
 
 
-def apply_intents(executor: Executor, intents: Sequence[Intent]) -> int:
-    """Write at one new revision and return it, or 0 if no key changes."""
+def apply_intents(executor: Executor, intents: Sequence[Intent], known: Known) -> int:
+    """Write at one new revision and return it, or 0 if no key changes. It uses up `known`."""
+    if len(intents) >= executor.many_keys and set(map(type, intents)) == {Put}:
+        puts = cast(Sequence[Put], intents)
+        return executor.put_together([one.key for one in puts], [one.value for one in puts], known)
     revision, changed = executor.revision + 1, False
     for intent in intents:
         key = executor.prefix + intent.key
         if type(intent) is Put:  # an isinstance check that fails is slow for a Struct
-            executor.write(key, intent.value, revision)
+            executor.write(key, intent.value, revision, 0, known.pop(key, ABSENT))
             changed = True
         elif isinstance(intent, Put):
-            executor.write(key, intent.value, revision, intent.ttl_ms if isinstance(intent, TimedPut) else 0)
+            ttl_ms = intent.ttl_ms if isinstance(intent, TimedPut) else 0
+            executor.write(key, intent.value, revision, ttl_ms, known.pop(key, ABSENT))
             if isinstance(intent, LeasedPut):
                 executor.leases.attach(key, intent.lease, revision)
             changed = True
         elif isinstance(intent, AttachKey):
             executor.leases.enlist(intent.lease, intent.attached)
-        elif (old := executor.store.get(key)) is not None:
+        elif (old := known.pop(key) if key in known else executor.store.get(key)) is not None:
             executor.remove(key, old)
             changed = True
     if not changed:
         return 0
     executor.revision = revision
     if executor.log is not None:
-        executor.log.combine(revision)
+        executor.log.combine(revision, leased=executor.leases.has_keys)
     return revision
 
 
@@ -137,6 +142,7 @@ class Evaluation:
         "_revision",
         "_room",
         "_written",
+        "known",
     )
 
     def __init__(self, executor: Executor, revision: int, start: bytes = b"", end: bytes = b"") -> None:
@@ -148,6 +154,7 @@ class Evaluation:
         self._written: dict[bytes, Found | None] = {}
         self._intents: list[Intent] = []
         self._result_bytes = 0
+        self.known: Known = {}  # the stored records that it has read
 
     def first_failed(self, conditions: Sequence[Condition]) -> int | Failure | None:
         """The index of the first condition that does not hold. Call before `plan`."""
@@ -170,7 +177,7 @@ class Evaluation:
             if type(one) is not Put:
                 return self._plan_steps(branch)
             puts.append(one)
-        if refused := self._executor.oversize(puts):
+        if refused := self._executor.oversize(puts, self.known):
             return BranchPlan(refused, [])
         return BranchPlan([self._revision] * len(branch), [*puts])
 
@@ -186,7 +193,7 @@ class Evaluation:
         settings = self._executor.settings
         if blind or (settings is not None and settings.etcd):  # otherwise the limit on reads covers the old values
             writes = [one for one in self._intents if not isinstance(one, AttachKey)]
-            if (oversize := self._executor.oversize(writes)) is not None:
+            if (oversize := self._executor.oversize(writes, self.known)) is not None:
                 return BranchPlan(oversize, [])
         return BranchPlan(results, self._intents, self._result_bytes)
 
@@ -264,7 +271,7 @@ class Evaluation:
     def _get(self, key: bytes) -> Found | None:
         if key in self._written:
             return self._written[key]
-        record = self._executor.store.get(self._executor.prefix + key)
+        record = self._executor.read(self._executor.prefix + key, self.known)
         self._visit(0 if record is None else len(record.value))
         return record
 
@@ -284,7 +291,7 @@ class Evaluation:
         while more and low < high:
             pairs, more = executor.store.scan(low, high, limit=step, bytes_max=MIB, reverse=reverse)
             for full_key, record in pairs:
-                key = full_key[KEYSPACE_PREFIX_BYTES:]
+                key, self.known[full_key] = full_key[KEYSPACE_PREFIX_BYTES:], record
                 self._visit(len(key) + len(record.value))
                 if key not in self._written:
                     yield key, record

@@ -7,7 +7,10 @@ Invariant: a step that fails changes nothing.
 
 from __future__ import annotations
 
+from bisect import bisect_right
 from collections import Counter
+from itertools import compress
+from operator import lt
 
 import msgspec
 
@@ -15,7 +18,7 @@ from kvstore.base.errors import Code, DamagedRecord
 from kvstore.operations import Failure, Restored
 from kvstore.operations.imports import Import, TimedImport
 from kvstore.operations.leases import LEASE_KEYS_MAX, home_key
-from kvstore.state.apply import Executor
+from kvstore.state.apply import Executor, records_of
 from kvstore.state.lease_records import IMPORT_KEY
 from kvstore.state.leases import LEASE_NOT_FOUND, TOO_MANY_KEYS
 from kvstore.storage.planes import LEASE_TIMERS, LEASES
@@ -75,10 +78,11 @@ def _copy(executor: Executor, operation: Import, progress: ImportProgress) -> Re
     step, leases = operation.step, executor.leases
     grants = dict(step.grants)
     keys = [item.key for item in operation.records]
-    if len(step.leases) != len(keys) or 0 in grants or keys != sorted(set(keys)):
+    if len(step.leases) != len(keys) or 0 in grants or not all(map(lt, keys, keys[1:])):
         return _refused("An import needs ascending keys, one lease id per key, and no grant of lease 0.")
-    new = [pair for pair in zip(operation.records, step.leases, strict=True) if pair[0].key > progress.last_key]
-    for lease, count in Counter(lease for _, lease in new if lease).items():
+    first = bisect_right(keys, progress.last_key)
+    items, attached = operation.records[first:], step.leases[first:]
+    for lease, count in Counter(filter(None, attached)).items():
         found = leases.at(executor.prefix + home_key(lease))
         if found.ended if found else lease not in grants:
             return LEASE_NOT_FOUND
@@ -86,13 +90,11 @@ def _copy(executor: Executor, operation: Import, progress: ImportProgress) -> Re
             return TOO_MANY_KEYS
     for lease, ttl_ms in grants.items():
         leases.grant_held(lease, ttl_ms)
-    for item, lease in new:
-        key = executor.prefix + item.key
-        executor.put_internal(key, Record(item.value, item.mod_revision, item.create_revision, item.version))
-        executor.fresh_bytes += len(key) + len(item.value)
-        if lease:
-            leases.attach(key, lease, item.mod_revision)
-        progress.last_key = item.key
+    full_keys = executor.full_keys(keys[first:])
+    executor.put_many(dict(zip(full_keys, records_of(items), strict=True)), {})
+    for key, item, lease in compress(zip(full_keys, items, attached, strict=True), attached):
+        leases.attach(key, lease, item.mod_revision)
+    progress.last_key = max([progress.last_key, *keys[-1:]])
     _discard_history(executor)
     _save(executor, progress)
     return Restored(progress.revision, progress.last_key)

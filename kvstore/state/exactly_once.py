@@ -7,6 +7,8 @@ Invariant: an operation that fails stores nothing, so a retry runs it again.
 from __future__ import annotations
 
 from collections.abc import Sequence
+from itertools import repeat
+from operator import attrgetter
 from typing import Final
 
 import msgspec
@@ -49,6 +51,8 @@ KEY_REUSED: Final = Failure(
 )
 ANSWER_HELD_BACK: Final = msgspec.structs.replace(ANSWERS_TOO_LARGE, definite=False)
 """Returned for a retry whose stored result is too large for this response."""
+
+_SEQ, _KEY, _VALUE = attrgetter("seq"), attrgetter("key"), attrgetter("value")
 
 
 class ExactlyOnce:
@@ -95,13 +99,21 @@ class ExactlyOnce:
         locked = executor.locks.parts or executor.is_passive
         log = executor.log
         results: list[Result] = []
-        for operation in decoded.operations:
+        operations = decoded.operations
+        if len(operations) >= executor.many_keys and not locked and set(map(type, operations)) == {Put}:
+            seqs = list(map(_SEQ, operations))
+            is_new = min(seqs) >= low and len(set(seqs)) == len(seqs) and answers.keys().isdisjoint(seqs)
+            if is_new and (revisions := executor.put_each(list(map(_KEY, operations)), list(map(_VALUE, operations)))):
+                results += revisions
+                answers.update(zip(seqs, map(Answer, repeat(issued_at), results), strict=True))
+                added += seqs
+                operations = []
+        for operation in operations:
             seq = operation.seq
             result: Result
             if seq in answers or seq < low:
                 result = self._refuse(session, seq, SESSION_EXPIRED)
             elif type(operation) is Put and not locked and (log is None or log.previous_bytes <= log.full_bytes):
-                # The hot path.
                 key = executor.prefix + operation.key
                 if executor.start <= key < executor.end:
                     result = executor.revision = executor.revision + 1

@@ -248,7 +248,7 @@ class _Step:
         count = bisect_left(self.intents, key + b"\0", key=_KEY)
         earlier: list[Change] = log.changes
         log.changes = []  # `combine` would examine them again for each key
-        apply_intents(executor, self.intents[:count])
+        apply_intents(executor, self.intents[:count], {})
         executor.revision, self.intents = log.after, self.intents[count:]
         self._keys_left -= 1
         for change in log.changes:
@@ -272,7 +272,7 @@ class _Step:
                 pairs = pairs[:count]
                 break
         for has_lifetimes, run in groupby(pairs, lambda pair: pair[0] in timed):
-            executor.remove_all(list(run), has_lifetimes=has_lifetimes)
+            executor.remove_all(dict(run), has_lifetimes=has_lifetimes)
         self.counts[sweep.change] += len(pairs)
         if more or not self._has_room:
             self._continue_at(pairs[-1][0][KEYSPACE_PREFIX_BYTES:] + b"\0")

@@ -44,7 +44,7 @@ from kvstore.state.shard import ShardState
 from kvstore.state.timers import Timer
 from kvstore.storage.errors import FileDamaged
 from kvstore.storage.planes import KEY_LEASES, LEASE_TIMERS, LEASES, TIMERS, without_plane
-from kvstore.storage.protocol import Held, KeyCount, Record
+from kvstore.storage.protocol import ABSENT, Held, KeyCount, Known, Record
 
 NEEDS_LOST: Final = Failure(
     int(Code.UNAVAILABLE),
@@ -173,6 +173,14 @@ class Attempt:
     def get_many(self, keys: Sequence[bytes]) -> list[Record | None]:
         return list(map(self.get, keys))
 
+    def find_many(self, keys: Sequence[bytes], bytes_max: int) -> Known:
+        found: Known = {}
+        for key in dict.fromkeys(keys):
+            record = found[key] = self.get(key)
+            if record is not None and (bytes_max := bytes_max - len(record.value)) < 0:
+                break
+        return found
+
     def exists(self, key: bytes) -> bool:
         try:
             return self._is_lost(key) or self._store.exists(key)
@@ -223,7 +231,12 @@ class Attempt:
     def put_blind(self, key: bytes, value: bytes, revision: int) -> Held:
         return self.overwrite(key, value, revision)[2]
 
-    def overwrite(self, key: bytes, value: bytes, revision: int) -> tuple[Record, Record | None, Held]:
+    def put_many(self, records: Mapping[bytes, Record], olds: Known) -> list[Held]:
+        return list(map(self.put, records, records.values()))
+
+    def overwrite(
+        self, key: bytes, value: bytes, revision: int, old: Record | None = ABSENT
+    ) -> tuple[Record, Record | None, Held]:
         old = self.get(key)
         created, version = (old.create_revision, old.version) if old and old.version else (revision, 0)
         record = Record(value, revision, created, version + 1)
@@ -232,6 +245,9 @@ class Attempt:
     def delete(self, key: bytes, moved_bytes: int = 0) -> Held:
         self._heal(key)
         return self._store.delete(key, moved_bytes)
+
+    def delete_many(self, olds: Mapping[bytes, Record], *, moved: bool) -> list[Held]:
+        return [self.delete(key, len(old.value) if moved else 0) for key, old in olds.items()]
 
     def undo(self, key: bytes, held: Held) -> None:
         self._store.undo(key, held)

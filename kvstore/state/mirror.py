@@ -12,19 +12,19 @@ from __future__ import annotations
 
 import sys
 from collections.abc import Container
+from itertools import groupby, takewhile
 from typing import Final
 
 from kvstore.base.errors import Code, NotActive
 from kvstore.base.limits import KEYSPACE_PREFIX_BYTES, RESTORE_RECORDS_MAX
 from kvstore.operations import Failure, Mutation, Restore, Restored
 from kvstore.operations.leases import ForgetKeys, home_key
-from kvstore.operations.mirror import Keys, LeaseKeys, LiveLeases, Mirror, Rows, StartTimers
+from kvstore.operations.mirror import Keys, LeaseKeys, LiveLeases, Mirror, MirroredKey, Rows, StartTimers
 from kvstore.operations.two_phase import TWO_PHASE, Prepare
-from kvstore.state.apply import Executor
+from kvstore.state.apply import Executor, records_of
 from kvstore.state.lease_records import HOME_BYTES, SWEEP
 from kvstore.state.reads import next_key
 from kvstore.storage.planes import LEASE_TIMERS
-from kvstore.storage.protocol import Record
 
 EXAMINED_MAX = RESTORE_RECORDS_MAX + 2  # stored keys or lease timers, in one step; it decides the results of apply
 
@@ -73,17 +73,25 @@ def _mirror_keys(executor: Executor, part: Keys, start: bytes, end: bytes) -> by
     """Returns the full key at which it has stopped."""
     if part.is_whole:
         end = _delete_others(executor, {executor.prefix + row.key for row in part.rows}, start, end)
-    for row in part.rows:
-        if (key := executor.prefix + row.key) >= end:
-            break
-        if row.value is not None:
-            executor.place(key, Record(row.value, row.mod_revision, row.create_revision, row.version), row.deadline_ms)
-            if row.lease:
+    rows = list(takewhile(lambda row: executor.prefix + row.key < end, part.rows))
+    for is_plain, run in groupby(rows, lambda row: row.value is not None and not row.lease):
+        if is_plain:
+            _place(executor, list(run))
+            continue
+        for row in run:
+            key = executor.prefix + row.key
+            if row.value is not None:
+                _place(executor, [row])
                 executor.leases.expect(row.lease)
                 executor.leases.attach(key, row.lease, row.mod_revision)
-        elif (old := executor.store.get(key)) is not None:
-            executor.remove(key, old)
+            elif (old := executor.store.get(key)) is not None:
+                executor.remove(key, old)
     return end
+
+
+def _place(executor: Executor, rows: list[MirroredKey]) -> None:
+    keys = executor.full_keys([row.key for row in rows])
+    executor.place(keys, records_of(rows), [row.deadline_ms for row in rows], {})
 
 
 def _delete_others(executor: Executor, kept: Container[bytes], start: bytes, end: bytes) -> bytes:

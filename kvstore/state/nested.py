@@ -62,10 +62,11 @@ def execute_nested(
     if (done := _replace_if(executor, txn)) is not None:
         return done
     budget, may_spread = executor.budget, may_spread and executor.rules >= RULES_0_4
-    result, intents = NestedEvaluation(executor, history, txn, may_spread=may_spread).evaluate()
+    evaluation = NestedEvaluation(executor, history, txn, may_spread=may_spread)
+    result, intents = evaluation.evaluate()
     if result is SPREAD:
         executor.budget = budget  # for the next evaluation
-    apply_intents(executor, intents)
+    apply_intents(executor, intents, evaluation.known)
     return result
 
 
@@ -90,10 +91,8 @@ def _replace_if(executor: Executor, txn: NestedTxn) -> NestedDone | None:
         return None
     executor.budget -= 2 * visit_cost(replaced) + _RESULT_BYTES
     revision = executor.revision + 1
-    executor.write(key, update.value, revision)
+    executor.write(key, update.value, revision, 0, old)
     executor.revision = revision
-    if executor.log is not None and executor.leases.has_keys:
-        executor.log.combine(revision)
     return NestedDone(revision, True, [Changed(revision, 1)])
 
 

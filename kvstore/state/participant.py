@@ -143,7 +143,7 @@ class Participant:
             self._store(attempt, {_ABORTED_SEQ: 0})
         elif parts:
             intents = [one for part in parts for one in (part.then if branch == "then" else part.otherwise)]
-            revision = apply_intents(self._executor, intents)
+            revision = apply_intents(self._executor, intents, {})
             if attempt.anchor is None and (log := self._executor.log) is not None and log.takes_notes:
                 revision = self._executor.revision  # for a cut; see service/snapshots.py
             receipts = [Receipt(part.start, part.end, revision) for part in parts]

@@ -43,6 +43,22 @@ class FakeStore:
     def get_many(self, keys: Sequence[bytes]) -> list[Record | None]:
         return [self.get(key) for key in keys]
 
+    def find_many(self, keys, bytes_max):
+        found = {}
+        for key in sorted(set(keys), reverse=True):  # no result may depend on which keys are left out
+            record = found[key] = self.get(key)
+            if record is not None and (bytes_max := bytes_max - len(record.value)) < 0:
+                break
+        return found
+
+    def put_many(self, records, olds):
+        assert all(olds[key] == self.records.get(key) for key in records.keys() & olds)
+        return [self.put(key, record) for key, record in records.items()]
+
+    def delete_many(self, olds, *, moved):
+        assert all(old == self.records[key] for key, old in olds.items())
+        return list(map(self.delete, olds))
+
     def exists(self, key: bytes) -> bool:
         return key in self.records
 
@@ -56,7 +72,8 @@ class FakeStore:
     def put_blind(self, key: bytes, value: bytes, revision: int) -> Held:
         return self.put(key, BlindPut(value, revision, revision, 1).on(self.get(key)))
 
-    def overwrite(self, key: bytes, value: bytes, revision: int) -> tuple[Record, Record | None, Held]:
+    def overwrite(self, key: bytes, value: bytes, revision: int, old=ABSENT) -> tuple[Record, Record | None, Held]:
+        assert old is ABSENT or old == self.records.get(key)
         old = self.get(key)
         record = BlindPut(value, revision, revision, 1).on(old)
         return record, old, self.put(key, record)
