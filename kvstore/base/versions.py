@@ -57,6 +57,7 @@ class Feature(StrEnum):
     MEMBER_URLS = "recording the etcd URLs of members"
     ORIGINS = "recording when a restore or recovery began, and that an archive has two writers"
     STANDBY = "running a standby, or promoting or demoting a cluster"
+    PUT_ALL = "applying an etcd transaction of plain puts as one operation"
 
 
 SINCE: Mapping[Feature, str] = {
@@ -90,6 +91,7 @@ SINCE: Mapping[Feature, str] = {
     Feature.MEMBER_URLS: "0.6.0",
     Feature.ORIGINS: "0.6.0",
     Feature.STANDBY: "0.6.0",
+    Feature.PUT_ALL: "0.6.0",
 }
 assert set(SINCE) == set(Feature)
 

@@ -5,11 +5,11 @@ Ranges are [start, end), and an empty end is unbounded. A single key is the rang
 
 from __future__ import annotations
 
-from typing import Any, Literal
+from typing import Annotated, Any, Literal
 
 import msgspec
 
-from kvstore.operations.keys import Compare
+from kvstore.operations.keys import COUNTED_FIRST, Compare
 from kvstore.operations.leases import ScopedOwner
 
 SortTarget = Literal["key", "version", "create_revision", "mod_revision", "value"]
@@ -120,6 +120,18 @@ class NestedDone(msgspec.Struct, array_like=True, tag=27, gc=False, frozen=True)
     results: list[Ranged | Changed | NestedDone | None]
 
 
+class PutAll(msgspec.Struct, array_like=True, tag=75, gc=False):
+    """Makes the changes of a NestedTxn that only sets these distinct keys, without leases. Returns its revision."""
+
+    seq: int
+    keys: Annotated[list[bytes], COUNTED_FIRST]
+    values: Annotated[list[bytes], COUNTED_FIRST]
+
+    @property
+    def key(self) -> bytes:
+        return b""
+
+
 class CompactTo(msgspec.Struct, array_like=True, tag=50, gc=False):
     """Makes `revision` the oldest that can be read or watched. Returns the shard's revision."""
 
@@ -149,7 +161,7 @@ class Described(msgspec.Struct, array_like=True, tag=28, gc=False, frozen=True):
     applied_index: int
 
 
-EtcdMutation = NestedTxn | CompactTo
+EtcdMutation = NestedTxn | PutAll | CompactTo
 EtcdRead = Range | NestedTxn | Describe
 EtcdResult = Ranged | NestedDone | Described
 Step = Compare | Range | Update | Remove

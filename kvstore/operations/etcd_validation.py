@@ -6,10 +6,11 @@ As in etcd, a range whose start is not below its end is empty, and compared numb
 from __future__ import annotations
 
 from kvstore.base.errors import Invalid, TooLarge
-from kvstore.base.limits import LONG_KEY_BYTES_MAX, Limits
+from kvstore.base.limits import ETCD_TXN_OPERATIONS_MAX, LONG_KEY_BYTES_MAX, Limits
 from kvstore.operations.etcd import (
     CompareRange,
     NestedTxn,
+    PutAll,
     Range,
     Remove,
     Update,
@@ -26,6 +27,17 @@ BOUND_BYTES_MAX = LONG_KEY_BYTES_MAX + 1  # a bound may follow the longest key
 def check_nested(txn: NestedTxn, limits: Limits) -> None:
     check_seq(txn.seq)
     _check_txn(txn, limits, 1, NESTED_STEPS_MAX)
+
+
+def check_put_all(puts: PutAll, limits: Limits) -> None:
+    check_seq(puts.seq)
+    if len(puts.keys) > ETCD_TXN_OPERATIONS_MAX:
+        raise TooLarge(f"a transaction may put at most {ETCD_TXN_OPERATIONS_MAX} keys")
+    if not 0 < len(puts.keys) == len(puts.values) == len(set(puts.keys)):
+        raise Invalid("a transaction of puts needs distinct keys, and one value for each")
+    check_key(min(puts.keys))
+    check_key(max(puts.keys, key=len))
+    check_value(max(puts.values, key=len), limits)
 
 
 def _check_bounds(start: bytes, end: bytes) -> None:

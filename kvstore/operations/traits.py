@@ -22,7 +22,7 @@ from kvstore.base.errors import KVError, TooLarge
 from kvstore.base.limits import COST_BYTES, RESTORE_RECORDS_MAX, SCAN_KEYS_MAX, TXN_VISITED_KEYS_MAX, Limits
 from kvstore.base.versions import ClusterVersion, Feature
 from kvstore.operations import etcd, keys, leases, mirror, past, snapshots, turns, two_phase
-from kvstore.operations.etcd_validation import check_etcd_range, check_nested
+from kvstore.operations.etcd_validation import check_etcd_range, check_nested, check_put_all
 from kvstore.operations.imports import Import, TimedImport
 from kvstore.operations.kinds import Mutation, ReadOperation
 from kvstore.operations.validation import check_mutation, check_read, check_seq, check_two_phase
@@ -80,6 +80,7 @@ class Traits:
     route: Callable[[Any], bytes] = attrgetter("key")  # selects the shard; b"" = the keyspace's first
     one_shard: bool = False  # planned for one shard's range, so it is not routed again after a split or merge
     one_key: bool = False  # it reads and changes no record but that of its `key`
+    many_keys: Callable[[Any], list[bytes]] | None = None  # likewise, but those of these keys
     steps: Callable[[Any], Sequence[Step]] | None = None
     locks: Callable[[Any], list[Access]] = _nothing  # what must be unlocked for it to run
     returns: Callable[[Any], list[keys.Scan]] | None = None  # in a write, at most the values that these find
@@ -416,6 +417,19 @@ TRAITS: dict[type, Traits] = {
         count=_nested_count,
         cost=_nested_cost,
     ),
+    etcd.PutAll: Traits(
+        results=(int,),
+        access="write",
+        needs=lambda one: [("write", key, None) for key in one.keys],
+        check=check_put_all,
+        since=Feature.PUT_ALL,
+        many_keys=attrgetter("keys"),
+        locks=lambda one: [Access.of_key(key, exclusive=True) for key in one.keys],
+        longest_key=lambda one: max(map(len, one.keys)),
+        adds_data=_always,
+        count=lambda one: len(one.keys),
+        cost=lambda one, keys_in: len(one.keys),
+    ),
     etcd.Update: replace(
         _PUT, results=(etcd.Changed,), locks=_leased_locks, returns=lambda one: _one_value(one) if one.previous else []
     ),
@@ -503,6 +517,8 @@ def named_keys(operations: Sequence[Any]) -> tuple[list[bytes], bool]:
     for one in operations:
         if type(one) in _ONE_KEY:
             found.append(one.key)
+        elif many_keys := TRAITS[type(one)].many_keys:
+            found += many_keys(one)
         elif (steps := TRAITS[type(one)].steps) is None:
             are_all = False
         else:

@@ -15,8 +15,8 @@ from __future__ import annotations
 
 import re
 from bisect import bisect_left
-from collections.abc import Iterable, Iterator, Mapping, Sequence
-from itertools import accumulate, compress, filterfalse, repeat, starmap
+from collections.abc import Iterable, Mapping, Sequence
+from itertools import accumulate, compress, repeat
 from operator import attrgetter, itemgetter
 from typing import Final, cast
 
@@ -86,8 +86,7 @@ BATCH_TOO_LARGE: Final = Failure(
 )
 FEW_WRITES: Final = 8  # cannot exceed change_limits.REPLACED_BYTES_MAX, since no request exceeds 8 MiB
 _WRITES: Final = (Put, Delete, Cas)
-_KEY, _VALUE, _PREVIOUS = attrgetter("key"), attrgetter("value"), attrgetter("previous")
-_RECORD_FIELDS = attrgetter(*Record.__struct_fields__)
+_KEY, _VALUE = attrgetter("key"), attrgetter("value")
 _USER_KEY = itemgetter(slice(KEYSPACE_PREFIX_BYTES, None))
 _INTEGER: Final = re.compile(rb"-?[0-9]{1,19}")
 
@@ -213,9 +212,18 @@ class Executor:
 
     def oversize(self, writes: Sequence[Put | Delete | Cas], known: Known) -> Failure | None:
         """Why history could not hold these writes as one revision. Adds the records that it reads to `known`."""
-        if self.rules < RULES_0_4 or self.settings is None or len(writes) <= (1 if self.settings.etcd else FEW_WRITES):
+        if not self._may_be_oversize(len(writes)):
             return None
-        keys, values = self.full_keys(map(_KEY, writes)), [getattr(one, "value", None) or b"" for one in writes]
+        keys, values = [self.prefix + one.key for one in writes], [getattr(one, "value", None) or b"" for one in writes]
+        return self.oversize_of(keys, values, known)
+
+    def _may_be_oversize(self, writes: int) -> bool:
+        settings = self.settings
+        return self.rules >= RULES_0_4 and settings is not None and writes > (1 if settings.etcd else FEW_WRITES)
+
+    def oversize_of(self, keys: list[bytes], values: list[bytes], known: Known) -> Failure | None:
+        """`oversize` for full keys, however few."""
+        assert self.settings is not None
         if refused := change_limits.oversize(self.store, keys, values, known, etcd=self.settings.etcd):
             self.budget = 0  # the entry has read enough
         return refused
@@ -317,24 +325,24 @@ class Executor:
         if held is ABSENT:
             self.fresh_bytes += len(key) + len(value)
 
-    def put_each(self, user_keys: list[bytes], values: list[bytes]) -> range | None:
+    def put_each(self, puts: Sequence[Put]) -> range | None:
         """Write each key at the next revision, and return these. None, without any effect, if it takes `write`."""
-        log, (start, end) = self.log, self.user_bounds
-        if log is None or self.entry_is_full() or min(user_keys) < start or (end and max(user_keys) >= end):
+        log, keys = self.log, [self.prefix + one.key for one in puts]
+        if log is None or self.entry_is_full() or min(keys) < self.start or max(keys) >= self.end:
             return None
-        revisions = range(self.revision + 1, self.revision + 1 + len(values))
+        revisions = range(self.revision + 1, self.revision + 1 + len(keys))
         room = min(log.full_bytes, PREVIOUS_BYTES_MAX) - log.previous_bytes
-        if not self._write_many(user_keys, values, revisions, {}, room):
+        if not self._write_many(keys, list(map(_VALUE, puts)), revisions, {}, room):
             return None
         self.revision = revisions[-1]
         return revisions
 
-    def put_together(self, user_keys: list[bytes], values: list[bytes], known: Known) -> int:
-        """Write keys of the shard at the next revision, and return it."""
+    def put_together(self, keys: list[bytes], values: list[bytes], known: Known) -> int:
+        """Write full keys of the shard at the next revision, and return it. It uses up `known`."""
         revision = self.revision + 1
-        revisions, is_many = [revision] * len(values), len(values) >= self.many_keys
-        if not (is_many and self._write_many(user_keys, values, revisions, known, REPLACED_BYTES_MAX)):
-            for key, value in zip(self.full_keys(user_keys), values, strict=True):
+        revisions, is_many = [revision] * len(keys), len(keys) >= self.many_keys
+        if not (is_many and self._write_many(keys, values, revisions, known, REPLACED_BYTES_MAX)):
+            for key, value in zip(keys, values, strict=True):
                 self.write(key, value, revision, 0, known.pop(key, ABSENT))
         self.revision = revision
         if self.log is not None:
@@ -342,7 +350,7 @@ class Executor:
         return revision
 
     def _write_many(
-        self, user_keys: list[bytes], values: list[bytes], revisions: Sequence[int], known: Known, room: int
+        self, keys: list[bytes], values: list[bytes], revisions: Sequence[int], known: Known, room: int
     ) -> bool:
         """`write` for all keys, or for none: not without a log, if one has a lifetime, or if they replace over `room`.
 
@@ -350,19 +358,18 @@ class Executor:
         """
         if (log := self.log) is None:
             return False
-        keys = self.full_keys(user_keys)
-        if unknown := list(filterfalse(known.__contains__, keys)):
-            known |= self.store.find_many(unknown, room)
+        if not all(map(known.__contains__, keys)):
+            known |= self.store.find_many(keys, room, known)
         written: dict[bytes, Record] = {}
-        changes = []
-        for user_key, key, value, revision in zip(user_keys, keys, values, revisions, strict=True):
-            old = written.get(key) or known.get(key)
-            if old and old.version:  # a lost record's placeholder has none
-                record = written[key] = Record(value, revision, old.create_revision, old.version + 1)
-            else:
+        changes, replaced = [], 0
+        for key, user_key, value, revision in zip(keys, map(_USER_KEY, keys), values, revisions, strict=True):
+            old = written[key] if key in written else known.get(key)
+            if old is None:
                 record = written[key] = Record(value, revision, revision, 1)
+            else:  # a lost record's placeholder has neither a create revision nor a version
+                record = written[key] = Record(value, revision, old.create_revision or revision, old.version + 1)
+                replaced += len(old.value)
             changes.append(Change(user_key, revision, record, old))
-        replaced = value_bytes(map(_PREVIOUS, changes))
         if replaced > room or not self._are_permanent(keys):  # `known` lacks keys only in the first case
             return False
         self.put_many(written, known)
@@ -379,7 +386,7 @@ class Executor:
     def _are_permanent(self, keys: list[bytes]) -> bool:
         """Whether none of these full keys has a TTL or a lease. If so, it has done what `_time` would do for each."""
         for plane in [TIMERS] * bool(self.timers.elapsed) + [KEY_LEASES] * self.leases.has_keys:
-            if any(self.store.find_many(list(map(plane.__add__, keys)), 0).values()):
+            if any(self.store.find_many(list(map(plane.__add__, keys)), 0, {}).values()):
                 return False
         if self.leases.has_keys:
             self.leases.detach(keys[0], may_be_leased=False)
@@ -575,9 +582,10 @@ class Executor:
         known: Known = {}
         if set(map(type, operation.operations)) == {Put}:
             puts = cast(list[Put], operation.operations)
-            if refused := self.oversize(puts, known):
+            keys, values = [self.prefix + one.key for one in puts], [one.value for one in puts]
+            if self._may_be_oversize(len(keys)) and (refused := self.oversize_of(keys, values, known)):
                 return refused
-            revision = self.put_together(list(map(_KEY, puts)), list(map(_VALUE, puts)), known)
+            revision = self.put_together(keys, values, known)
             return BatchDone(revision, [revision] * len(puts))
         reads = self._batch_reads(operation, known)
         if not isinstance(reads, list):
@@ -667,7 +675,7 @@ class Executor:
     def _restore(self, operation: Restore) -> Restored:
         keys = self.full_keys(map(_KEY, operation.records))
         ttls_ms = operation.ttls_ms if isinstance(operation, TimedRestore) else [0] * len(keys)
-        newer = self._are_newer(keys, operation.records, known := self.store.find_many(keys, REPLACED_BYTES_MAX))
+        newer = self._are_newer(keys, operation.records, known := self.store.find_many(keys, REPLACED_BYTES_MAX, {}))
         self.place(
             list(compress(keys, newer)),
             records_of(compress(operation.records, newer)),
@@ -698,8 +706,8 @@ class Executor:
         return newer
 
 
-def records_of(items: Iterable[Item | MirroredKey]) -> Iterator[Record]:
-    return starmap(Record, map(_RECORD_FIELDS, items))
+def records_of(items: Iterable[Item | MirroredKey]) -> list[Record]:
+    return [Record(one.value or b"", one.mod_revision, one.create_revision, one.version) for one in items]
 
 
 def _holds(operation: Cas, old: Record | None) -> bool:

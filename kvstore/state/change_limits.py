@@ -7,7 +7,6 @@ Invariant: no refusal depends on a watch: only replicas that are observed collec
 from __future__ import annotations
 
 from collections.abc import Iterable
-from itertools import filterfalse
 from typing import Final
 
 from kvstore.base.errors import Code
@@ -36,20 +35,18 @@ CHANGES_TOO_LARGE: Final = Failure(
 )
 
 
-def oversize(
-    store: ShardData, keys: list[bytes], values: Iterable[bytes], known: Known, *, etcd: bool
-) -> Failure | None:
+def oversize(store: ShardData, keys: list[bytes], values: list[bytes], known: Known, *, etcd: bool) -> Failure | None:
     """Why one revision cannot give these full keys these values. Adds the records that it reads to `known`.
 
     An etcd keyspace has the lower limit, because etcd's clients expect a revision in one response.
     """
-    sizes = dict(zip(keys, map(len, values), strict=True))
     room = REPLACED_BYTES_MAX
     if etcd:
-        new_bytes = (CHANGE_BYTES - KEYSPACE_PREFIX_BYTES) * len(sizes) + sum(map(len, sizes)) + sum(sizes.values())
-        room = REVISION_BYTES_MAX - new_bytes
-    known |= store.find_many(list(filterfalse(known.__contains__, sizes)), room)
-    if value_bytes(map(known.get, sizes)) > room:
+        last = dict(zip(keys, values, strict=True))
+        new_bytes = sum(map(len, last)) + sum(map(len, last.values()))
+        room = REVISION_BYTES_MAX - new_bytes - (CHANGE_BYTES - KEYSPACE_PREFIX_BYTES) * len(last)
+    known |= (olds := store.find_many(keys, room, known))
+    if value_bytes(olds.values()) > room:
         return CHANGES_TOO_LARGE if etcd else REPLACES_TOO_MUCH
     return None
 

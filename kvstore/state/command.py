@@ -19,7 +19,7 @@ from kvstore.base.errors import DamagedRecord
 from kvstore.base.limits import LONG_KEY_BYTES_MAX, SESSION_BYTES, Limits
 from kvstore.base.shards import ShardDescriptor
 from kvstore.operations import Batch, DeleteRange, Mutation, Put, Restore, Txn, decode_mutations
-from kvstore.operations.etcd import CompactTo, NestedTxn, Update, steps_of
+from kvstore.operations.etcd import CompactTo, NestedTxn, PutAll, Update, steps_of
 from kvstore.operations.mirror import Keys, Mirror
 from kvstore.operations.snapshots import ChangePin
 from kvstore.operations.two_phase import TWO_PHASE, Prepare
@@ -224,21 +224,22 @@ def _check_keys(operation: Mutation) -> None:
         for nested in steps_of(operation):
             if type(nested) is Update:
                 _check_key(nested.key)
+    elif type(operation) is PutAll:
+        if not 0 < len(operation.keys) == len(operation.values):
+            raise DamagedRecord("entry has a transaction whose keys and values do not match")
+        _check_all(operation.keys)
     elif isinstance(operation, Txn):
         for step in (*operation.then, *operation.otherwise):
             if isinstance(step, Put):
                 _check_key(step.key)
     elif isinstance(operation, Batch):
-        for inner in operation.operations:
-            _check_key(inner.key)
+        _check_all([inner.key for inner in operation.operations])
     elif isinstance(operation, Restore):
-        for item in operation.records:
-            _check_key(item.key)
+        _check_all([item.key for item in operation.records])
     elif isinstance(operation, Mirror):
         if max(len(operation.key), len(operation.end)) > LONG_KEY_BYTES_MAX:
             raise DamagedRecord("entry has a range with a bound that is too long")
-        for key in operation.part.keys() if isinstance(operation.part, Keys) else ():
-            _check_key(key)
+        _check_all(operation.part.keys() if isinstance(operation.part, Keys) else [])
     elif isinstance(operation, DeleteRange | ChangePin):
         if len(operation.start) > LONG_KEY_BYTES_MAX or len(operation.end) > LONG_KEY_BYTES_MAX:
             raise DamagedRecord("entry has a range with a bound that is too long")
@@ -247,6 +248,12 @@ def _check_keys(operation: Mutation) -> None:
             _check_keys(operation.txn)
     elif not isinstance(operation, TWO_PHASE) and type(operation) is not CompactTo:
         _check_key(operation.key)
+
+
+def _check_all(keys: list[bytes]) -> None:
+    if keys:
+        _check_key(min(keys, key=len))
+        _check_key(max(keys, key=len))
 
 
 def _check_key(key: bytes) -> None:

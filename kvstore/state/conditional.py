@@ -93,7 +93,7 @@ def apply_intents(executor: Executor, intents: Sequence[Intent], known: Known) -
     """Write at one new revision and return it, or 0 if no key changes. It uses up `known`."""
     if len(intents) >= executor.many_keys and set(map(type, intents)) == {Put}:
         puts = cast(Sequence[Put], intents)
-        return executor.put_together([one.key for one in puts], [one.value for one in puts], known)
+        return executor.put_together([executor.prefix + one.key for one in puts], [one.value for one in puts], known)
     revision, changed = executor.revision + 1, False
     for intent in intents:
         key = executor.prefix + intent.key

@@ -14,7 +14,7 @@ from kvstore.operations import (
     Result,
     Txn,
 )
-from kvstore.operations.etcd import CompactTo, EtcdMutation, NestedTxn
+from kvstore.operations.etcd import CompactTo, EtcdMutation, NestedTxn, PutAll
 from kvstore.operations.imports import Import
 from kvstore.operations.leases import LeaseMutation
 from kvstore.operations.mirror import Mirror
@@ -32,7 +32,7 @@ from kvstore.state.large_delete import holds_write, meets_lock
 from kvstore.state.locks import LOCKED, wanted_by
 from kvstore.state.maintenance import RULES_0_4
 from kvstore.state.mirror import NOT_ACTIVE, execute_mirror, is_for_passive
-from kvstore.state.nested import execute_nested
+from kvstore.state.nested import execute_nested, execute_put_all
 from kvstore.state.participant import Participant
 from kvstore.state.pins import PIN_IN_SESSION
 from kvstore.state.reader import NOT_ACTIVATED
@@ -60,7 +60,7 @@ def dispatch(executor: Executor, sessions: Sessions, recorder: Recorder, operati
             return refused
     if type(operation) in _COMMON:
         return executor.execute(operation)
-    if type(operation) is NestedTxn or type(operation) is CompactTo:
+    if type(operation) is NestedTxn or type(operation) is PutAll or type(operation) is CompactTo:
         return _execute_etcd(executor, recorder, operation)
     if isinstance(operation, Txn):
         return execute_txn(executor, operation)
@@ -104,6 +104,8 @@ def _execute_etcd(executor: Executor, recorder: Recorder, operation: EtcdMutatio
         return WRONG_KEYSPACE
     if isinstance(operation, NestedTxn):
         return execute_nested(executor, history, operation)
+    if isinstance(operation, PutAll):
+        return execute_put_all(executor, operation)
     revision = operation.revision
     if 0 < revision == history.compacted_revision:
         return compacted(revision, revision)

@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from itertools import repeat
 from operator import attrgetter
-from typing import Final
+from typing import Final, cast
 
 import msgspec
 
@@ -52,7 +52,7 @@ KEY_REUSED: Final = Failure(
 ANSWER_HELD_BACK: Final = msgspec.structs.replace(ANSWERS_TOO_LARGE, definite=False)
 """Returned for a retry whose stored result is too large for this response."""
 
-_SEQ, _KEY, _VALUE = attrgetter("seq"), attrgetter("key"), attrgetter("value")
+_SEQ = attrgetter("seq")
 
 
 class ExactlyOnce:
@@ -103,7 +103,7 @@ class ExactlyOnce:
         if len(operations) >= executor.many_keys and not locked and set(map(type, operations)) == {Put}:
             seqs = list(map(_SEQ, operations))
             is_new = min(seqs) >= low and len(set(seqs)) == len(seqs) and answers.keys().isdisjoint(seqs)
-            if is_new and (revisions := executor.put_each(list(map(_KEY, operations)), list(map(_VALUE, operations)))):
+            if is_new and (revisions := executor.put_each(cast(list[Put], operations))):
                 results += revisions
                 answers.update(zip(seqs, map(Answer, repeat(issued_at), results), strict=True))
                 added += seqs

@@ -30,7 +30,7 @@ from kvstore.operations import (
     traits,
 )
 from kvstore.operations.clipping import contains
-from kvstore.operations.etcd import Range, Remove, Update
+from kvstore.operations.etcd import PutAll, Range, Remove, Update
 from kvstore.operations.imports import Import
 from kvstore.operations.leases import DeleteLeased, ForgetKeys, GrantLease, RenewLease, RevokeLease
 from kvstore.operations.mirror import Mirror
@@ -173,7 +173,7 @@ class Attempt:
     def get_many(self, keys: Sequence[bytes]) -> list[Record | None]:
         return list(map(self.get, keys))
 
-    def find_many(self, keys: Sequence[bytes], bytes_max: int) -> Known:
+    def find_many(self, keys: Sequence[bytes], bytes_max: int, known: Known) -> Known:
         found: Known = {}
         for key in dict.fromkeys(keys):
             record = found[key] = self.get(key)
@@ -303,7 +303,7 @@ def _reads(step: traits.Step, key: bytes) -> bool:
         return step.key == key and (step.previous or step.value is None or step.lease is None)
     if isinstance(step, Remove) and not step.previous:
         return False
-    if isinstance(step, (Put, Delete, DeleteRange, DeleteLeased, Mirror, *TWO_PHASE)):
+    if isinstance(step, (Put, PutAll, Delete, DeleteRange, DeleteLeased, Mirror, *TWO_PHASE)):
         return False
     return _covers(step, key)
 

@@ -22,6 +22,7 @@ from kvstore.operations.etcd import (
     KeyValue,
     NestedDone,
     NestedTxn,
+    PutAll,
     Range,
     Ranged,
     Remove,
@@ -39,6 +40,7 @@ from kvstore.state.etcd_refusals import MISSING_KEY, TOO_MANY_RANGES, unreadable
 from kvstore.state.history import History
 from kvstore.state.locks import Intent
 from kvstore.state.maintenance import RULES_0_4
+from kvstore.storage.protocol import Known, value_bytes
 
 # These numbers decide the results of apply, so they cannot change without a new log format.
 _RESULT_BYTES: Final = 48  # an encoded KeyValue without its key and value, or a step's result without its keys
@@ -68,6 +70,18 @@ def execute_nested(
         executor.budget = budget  # for the next evaluation
     apply_intents(executor, intents, evaluation.known)
     return result
+
+
+def execute_put_all(executor: Executor, puts: PutAll) -> int | Failure:
+    """Run a transaction of puts that meets no lock. It has the limit on changes that NestedEvaluation applies."""
+    if executor.budget <= 0:
+        return ANSWERS_TOO_LARGE
+    known: Known = {}
+    keys = executor.full_keys(puts.keys)
+    if refused := executor.oversize_of(keys, puts.values, known):
+        return refused
+    executor.budget -= visit_cost(value_bytes(known.values()), len(known))
+    return executor.put_together(keys, puts.values, known)
 
 
 def _replace_if(executor: Executor, txn: NestedTxn) -> NestedDone | None:

@@ -12,7 +12,7 @@ from __future__ import annotations
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from itertools import compress, repeat, starmap
-from operator import attrgetter, is_
+from operator import is_
 from typing import Any, NamedTuple, Protocol, TypeVar, final
 
 import msgspec
@@ -27,7 +27,6 @@ OnFatal = Callable[[BaseException], None]
 DISMANTLE_STEP = 256
 
 T = TypeVar("T")
-_VALUE = attrgetter("value")
 
 
 def dismantled(held: dict[Any, Any] | list[Any]) -> Iterator[None]:
@@ -200,7 +199,7 @@ Known = dict[bytes, Record | None]
 
 
 def value_bytes(records: Iterable[Held]) -> int:
-    return sum(map(len, map(_VALUE, filter(None, records))))
+    return sum([len(one.value) for one in records if one is not None])
 
 
 def new_to_table(items: Iterable[T], helds: Iterable[Held]) -> Iterator[T]:
@@ -302,8 +301,8 @@ class StateStore(Protocol):
     def get_many(self, keys: Sequence[bytes]) -> list[Record | None]:
         """Look up each key, as `get` does."""
 
-    def find_many(self, keys: Sequence[bytes], bytes_max: int) -> Known:
-        """`get` for each key, for a write. Keys are left out only if the returned values exceed `bytes_max`."""
+    def find_many(self, keys: Sequence[bytes], bytes_max: int, known: Known) -> Known:
+        """`get` for each key, unless it is `known`. Keys are left out only if the values exceed `bytes_max`."""
 
     def preload(self, keys: Sequence[bytes]) -> Iterator[None]:
         """Cache the records that a write will replace, in steps of under a millisecond. No result depends on it."""

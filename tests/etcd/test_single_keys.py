@@ -90,6 +90,44 @@ def test_short_transactions_get_the_responses_of_the_general_code(monkeypatch):
     assert direct == responses()
 
 
+def txn_of_puts(requests):
+    """Mostly valid and plain. Otherwise it has an option, another operation, or a key that is empty or repeated."""
+    keys = requests.random.sample([b"k%d" % number for number in range(200)], requests.pick(2, 2, 9, 128, 129))
+    success = [{"request_put": {"key": key, "value": requests.pick(b"", b"v", bytes(200))}} for key in keys]
+    if requests.chance(0.3):
+        option = requests.pick({"lease": LEASES[0]}, {"prev_kv": True}, {"ignore_value": True}, {"ignore_lease": True})
+        put = requests.pick({"key": b"k200", **option}, {"key": keys[0]}, {"key": b""}, {"key": bytes(5_000)})
+        success[-1] = requests.pick(*[{"request_put": put}] * 3, {"request_range": {"key": b"k1"}}, {})
+    return {"success": success}
+
+
+@pytest.mark.slow
+def test_transactions_of_puts_get_the_responses_of_the_general_code(monkeypatch):
+    def responses():
+        seen = []
+
+        async def scenario(world):
+            replicas, requests = await create_keyspace(world), RandomRequests(1)
+            front = Front(world, next(name for name, one in replicas().items() if not one.is_leader))
+            await front.batcher.write(front.call, GrantLease(0, LEASES[0], 3_600_000))
+            for number in range(120):
+                seen.append(await front.ask("Txn", **txn_of_puts(requests)))
+                seen.append(await front.ask("Put", key=b"k%d" % number, lease=LEASES[0] * (number % 2)))
+            past = range(1, seen[-1].header.revision, 7)
+            seen.extend([await front.ask("Range", key=b"k", range_end=b"l", revision=one) for one in past])
+            seen.append(dict(front.call.traffic.txn_steps))
+
+        run(scenario, nodes=3)
+        return seen
+
+    taken, translate = [], kv_requests.to_put_all
+    monkeypatch.setattr(kv_requests, "to_put_all", lambda *given: taken.append(translate(*given)) or taken[-1])
+    direct = responses()
+    assert 60 < sum(map(bool, taken)) < 100
+    monkeypatch.setattr(kv_requests, "to_put_all", lambda *_: None)
+    assert direct == responses()
+
+
 def submitted(service, operation, **options):
     answers = asyncio.Queue()
     assert service.submit("default", [operation], answers.put_nowait, timeout_ms=1_000, **options)

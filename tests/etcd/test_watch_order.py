@@ -46,6 +46,7 @@ def writes(key, lease):
         "delete": ("DeleteRange", {"key": key}),
         "range delete": ("DeleteRange", {"key": key, "range_end": key + b"z", "prev_kv": True}),
         "txn": ("Txn", {"compare": [exists], "success": [{"request_put": {"key": key}}]}),
+        "txn of puts": ("Txn", {"success": [{"request_put": {"key": key + end}} for end in (b"", b"2")]}),
         "nested txn": ("Txn", {"success": [{"request_txn": {"success": [{"request_put": {"key": key}}]}}]}),
         "revoke": ("LeaseRevoke", {"ID": lease}),
         "lock": ("Lock", {"name": key, "lease": lease}),

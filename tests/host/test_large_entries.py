@@ -8,7 +8,7 @@ import pytest
 from kvstore.base.errors import DamagedRecord
 from kvstore.base.limits import MIB, SLICE_SECONDS
 from kvstore.operations import Batch, Compare, Delete, DeleteRange, Get, Incr, Put, Scan, Txn
-from kvstore.operations.etcd import NestedTxn, Remove, Update
+from kvstore.operations.etcd import NestedTxn, PutAll, Remove, Update
 from kvstore.operations.leases import GrantLease, RenewLease, RevokeLease
 from kvstore.operations.traits import named_keys
 from kvstore.replica.admission import DELAY_MS
@@ -211,6 +211,7 @@ def test_maintenance_may_change_any_key():
         ([Txn(0, [], [Put(0, b"a", b""), DeleteRange(0, b"x", b"y")])], b"a", False),
         ([NestedTxn(0, [], [NestedTxn(0, [], [Update(b"a", b"")])])], b"a", True),
         ([NestedTxn(0, [], [NestedTxn(0, [], [], [Remove(b"a", b"b")])])], b"", False),
+        ([PutAll(0, [b"b", b"a"], [b"", b""]), Put(0, b"c", b"")], b"bac", True),
         ([Put(0, b"a", b""), RevokeLease(0, 7)], b"a", False),
     ],
 )

@@ -20,7 +20,7 @@ from kvstore.operations import (
     TimedPut,
     Txn,
 )
-from kvstore.operations.etcd import NestedTxn, Remove, Update
+from kvstore.operations.etcd import NestedTxn, PutAll, Remove, Update
 from tests.host.only_copy import BLIND, ETCD, LOST, NATIVE, only_copy
 from tests.replica.world import simulated
 
@@ -81,6 +81,7 @@ def random_write(rng, model, *, etcd):
         (Cas(0, key, None, revision), [key], unchanged, {key: None}),
         (Incr(0, key, 1), [key], always, {key: lambda old: b"%d" % (int(old.value if old else 0) + 1)}),
         (SetTtl(0, key, 3_600_000), [key], always, {}),
+        (Batch(0, [Put(0, key, value), Put(0, other, value)]), [], always, {key: value, other: value}),
         (Batch(0, [Put(0, key, value), Delete(0, other)]), [], always, {key: value, other: None}),
         (Batch(0, [Put(0, other, value), Cas(0, key, value, revision)]), [key], unchanged, {key: value, other: value}),
         (Batch(0, [Put(0, other, value), Get(0, key)]), [key], always, {other: value}),
@@ -90,6 +91,7 @@ def random_write(rng, model, *, etcd):
     condition = Compare(key, "mod_revision", "==", revision)
     etcd_writes = [
         (NestedTxn(0, [], [Update(key, value)]), [], always, {key: value}),
+        (PutAll(0, [key, other], [value, value]), [], always, {key: value, other: value}),
         (NestedTxn(0, [], [Update(key, value, previous=True)]), [key], always, {key: value}),
         (NestedTxn(0, [condition], [Update(key, value)]), [key], unchanged, {key: value}),
         (NestedTxn(0, [condition], [Update(other, value)]), [key], unchanged, {other: value}),
@@ -121,12 +123,14 @@ async def write_together(copy, rng, model, *, etcd):
 
 
 @pytest.mark.medium
-@pytest.mark.parametrize("seed", range(3))
+@pytest.mark.parametrize("seed", range(4))
 @pytest.mark.parametrize("settings", [NATIVE, BLIND, ETCD], ids=["native", "blind", "etcd"])
 @simulated
 async def test_writes_follow_the_model_through_damage_and_crashes(settings, seed, monkeypatch):
     # Measuring a write's results would refuse it before the earlier writes of its entry, which the model cannot know.
     monkeypatch.setattr("kvstore.replica.large_results.LargeResults.reserve", lambda *arguments: arguments[-1])
+    monkeypatch.setattr("kvstore.state.apply.Executor.many_keys", (8, 1)[seed % 2])
+    monkeypatch.setattr("kvstore.storage.state.lookup.TOGETHER_KEYS_MIN", (8, 1)[seed % 2])
     rng = random.Random(seed)
     async with only_copy(settings, seed=seed) as copy:
         model = Model(copy.node.replica.state.revision)

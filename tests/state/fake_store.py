@@ -43,7 +43,8 @@ class FakeStore:
     def get_many(self, keys: Sequence[bytes]) -> list[Record | None]:
         return [self.get(key) for key in keys]
 
-    def find_many(self, keys, bytes_max):
+    def find_many(self, keys, bytes_max, known):
+        assert all(old == self.records.get(key) for key, old in known.items())
         found = {}
         for key in sorted(set(keys), reverse=True):  # no result may depend on which keys are left out
             record = found[key] = self.get(key)

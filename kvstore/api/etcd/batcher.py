@@ -146,12 +146,21 @@ class Batcher:
         self._add(request, size, cost, cost > 1)
         return future
 
-    def change(self, call: Call, operation: Mutation, finish: Finish, receiver: Receiver, size: int, keys: int) -> None:
+    def change(
+        self,
+        call: Call,
+        operation: Mutation,
+        finish: Finish,
+        receiver: Receiver,
+        size: int,
+        keys: int,
+        apart: object = _SINGLE_KEYS,
+    ) -> None:
         """Like `write`, for an operation of about `size` bytes that touches a known number of single keys."""
         if call.on_write is not None:
             assert isinstance(receiver, asyncio.Future)
             finish = call.on_write(operation, finish, receiver)
-        self._add(_Request(call, operation, finish, receiver, _WRITE), size, keys + size // COST_BYTES, _SINGLE_KEYS)
+        self._add(_Request(call, operation, finish, receiver, _WRITE), size, keys + size // COST_BYTES, apart)
 
     def get(self, call: Call, operation: Range, finish: Finish, receiver: Receiver, serializable: bool) -> None:
         """Like `read`, for one key."""

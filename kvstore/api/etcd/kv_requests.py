@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from bisect import bisect_left
 from collections.abc import Sequence
+from operator import attrgetter
 from typing import Literal
 
 from kvstore.api.etcd import errors
@@ -13,7 +14,7 @@ from kvstore.api.etcd.request_limits import RequestLimits
 from kvstore.api.etcd.rpc import Call, Message, RpcError, Status
 from kvstore.base.long_work import Steps
 from kvstore.operations import Compare
-from kvstore.operations.etcd import CompareRange, NestedTxn, Range, Remove, SortTarget, Update
+from kvstore.operations.etcd import CompareRange, NestedTxn, PutAll, Range, Remove, SortTarget, Update
 
 SHORT_COMPARISONS_MAX = 4
 
@@ -23,6 +24,9 @@ _CompareTarget = Literal["version", "create_revision", "mod_revision", "value", 
 SORT_TARGETS: tuple[SortTarget, ...] = ("key", "version", "create_revision", "mod_revision", "value")
 _COMPARE_TARGETS: tuple[_CompareTarget, ...] = ("version", "create_revision", "mod_revision", "value", "lease")
 _OPERATORS: tuple[Literal["==", ">", "<", "!="], ...] = ("==", ">", "<", "!=")
+
+_PUT, _KEY, _VALUE = attrgetter("request_put"), attrgetter("key"), attrgetter("value")
+_OPTIONS = attrgetter("lease", "prev_kv", "ignore_value", "ignore_lease")
 
 Step = Range | Update | Remove | NestedTxn
 
@@ -115,6 +119,17 @@ def to_short_txn(request: Message, limits: RequestLimits) -> NestedTxn | None:
         return NestedTxn(0, conditions, [then])
     otherwise = _single_key_step(failure[0])
     return None if otherwise is None else NestedTxn(0, conditions, [then], [otherwise])
+
+
+def to_put_all(request: Message, limits: RequestLimits) -> PutAll | None:
+    """None unless the transaction is valid, and does nothing but put keys without options."""
+    if not 0 < len(request.success) <= limits.txn_operations or request.compare or request.failure:
+        return None
+    puts = list(map(_PUT, request.success))
+    keys = list(map(_KEY, puts))  # empty for any other operation
+    if not all(keys) or len(set(keys)) < len(keys) or any(map(any, map(_OPTIONS, puts))):
+        return None
+    return PutAll(0, keys, list(map(_VALUE, puts)))
 
 
 def _single_key_step(request: Message) -> Step | None:

@@ -1,4 +1,4 @@
-"""Serves the commonest requests without a task or a protobuf response: a get, a put, and Kubernetes's transactions.
+"""Serves the commonest requests without a protobuf response: a get, a put, and transactions of puts or by Kubernetes.
 
 Each method is a `rpc.Direct`. Its responses equal those that kv.py builds for the same results.
 """
@@ -13,8 +13,9 @@ from kvstore.api.etcd.batcher import Batcher
 from kvstore.api.etcd.composed import varint
 from kvstore.api.etcd.ordering import serialize
 from kvstore.api.etcd.rpc import Call, Message, Receiver
+from kvstore.base.versions import Feature
 from kvstore.operations import Put
-from kvstore.operations.etcd import Changed, NestedDone, NestedTxn, Range, Ranged, Remove, Update
+from kvstore.operations.etcd import Changed, NestedDone, NestedTxn, PutAll, Range, Ranged, Remove, Update
 
 
 class SingleKeys:
@@ -42,9 +43,17 @@ class SingleKeys:
 
     def txn(self, call: Call, request: Message, size: int, receiver: Receiver) -> bool:
         if (txn := kv_requests.to_short_txn(request, call.limits)) is None:
-            return False
+            return self._put_all(call, request, size, receiver)
         kv_requests.check_size(call, size)
         self._batcher.change(call, txn, partial(_txn_response, txn), receiver, size, len(txn.conditions) + 1)
+        return True
+
+    def _put_all(self, call: Call, request: Message, size: int, receiver: Receiver) -> bool:
+        if not call.service.supports(Feature.PUT_ALL) or (puts := kv_requests.to_put_all(request, call.limits)) is None:
+            return False
+        kv_requests.check_size(call, size)
+        count = len(puts.keys)
+        self._batcher.change(call, puts, partial(_put_all_response, count), receiver, size, count, apart=PutAll)
         return True
 
 
@@ -76,6 +85,12 @@ def _get_response(call: Call, ranged: Ranged) -> bytes:
 
 def _put_response(call: Call, revision: int) -> bytes:
     return _header(call.origin, revision)
+
+
+def _put_all_response(count: int, call: Call, revision: int) -> bytes:
+    call.traffic.txn_steps[Update] += count
+    put = _header(b"", revision)
+    return _header(call.origin, revision) + b"\x10\x01" + b"\x1a%c\x12%c%b" % (len(put) + 2, len(put), put) * count
 
 
 def _update_response(call: Call, done: NestedDone) -> bytes:

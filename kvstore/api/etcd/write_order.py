@@ -18,7 +18,7 @@ from functools import partial
 from typing import Any
 
 from kvstore.operations import Mutation, Put
-from kvstore.operations.etcd import Changed, NestedDone
+from kvstore.operations.etcd import Changed, NestedDone, PutAll
 from kvstore.operations.leases import LeaseRevoked
 
 MARK_BYTES = 192
@@ -128,7 +128,7 @@ class Arrivals:
 
 def _applied_to(operation: Mutation, result: Any) -> int:
     """The revision that was current just before the write."""
-    if isinstance(operation, Put):
+    if isinstance(operation, Put | PutAll):
         return int(result) - 1
     if isinstance(result, NestedDone):
         return result.revision - _has_changed(result)

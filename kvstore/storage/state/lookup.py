@@ -1,8 +1,9 @@
-"""Looks up flushed records by their full keys. Both functions raise DamagedRecord, and expand reduced records."""
+"""Looks up flushed records by their full keys. The functions raise DamagedRecord, and expand reduced records."""
 
 from __future__ import annotations
 
 from kvstore.base.errors import DamagedRecord
+from kvstore.base.key_ranges import prefix_end
 from kvstore.storage.inventory.reader import Reader
 from kvstore.storage.keys import DATA
 from kvstore.storage.planes import without_plane
@@ -27,6 +28,11 @@ def find(txn: Reader, key: bytes) -> Record | None:
     return decode_data(stored, expand(txn, stored, raw) if raw >= MARK else raw)
 
 
+def is_unused(txn: Reader, keys: list[bytes]) -> bool:
+    """Whether the file has nothing from the first to the last of these ascending keys. Long keys lie at their heads."""
+    return txn.is_empty((DATA + keys[0])[:HEAD_BYTES], prefix_end((DATA + keys[-1])[:HEAD_BYTES]))
+
+
 def find_some(txn: Reader, keys: list[bytes], bytes_max: int) -> Known:
     """`find` for ascending keys. It stops after the one whose value takes the total above `bytes_max`."""
     found: Known = {}
@@ -36,9 +42,9 @@ def find_some(txn: Reader, keys: list[bytes], bytes_max: int) -> Known:
             if record is not None and (bytes_max := bytes_max - len(record.value)) < 0:
                 break
         return found
-    places = list(map(DATA.__add__, keys))
-    if txn.is_empty(places[0], places[-1] + b"\0"):
+    if is_unused(txn, keys):
         return dict.fromkeys(keys)
+    places = list(map(DATA.__add__, keys))
     for key, stored, raw in zip(keys, places, txn.get_each(places), strict=True):
         if raw is None:
             found[key] = None

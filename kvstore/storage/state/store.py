@@ -14,7 +14,7 @@ from __future__ import annotations
 import asyncio
 import sys
 from abc import ABC, abstractmethod
-from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from functools import partial
 from heapq import merge
 from itertools import filterfalse, groupby
@@ -75,7 +75,7 @@ from kvstore.storage.state.jobs import (
 )
 from kvstore.storage.state.live_keys import live_keys
 from kvstore.storage.state.long_keys import every_key, locate
-from kvstore.storage.state.lookup import find, find_some
+from kvstore.storage.state.lookup import find, find_some, is_unused
 from kvstore.storage.state.memtable import MemTable
 from kvstore.storage.state.range_view import LayeredView
 from kvstore.storage.state.record_cache import ENTRY_OVERHEAD_BYTES, RecordCache
@@ -212,13 +212,13 @@ class EnvStateStore(ABC):
         self._cache.note(len(keys), missed)
         return found
 
-    def find_many(self, keys: Sequence[bytes], bytes_max: int) -> Known:
+    def find_many(self, keys: Sequence[bytes], bytes_max: int, known: Known) -> Known:
         """Raises DamagedRecord."""
         held: dict[bytes, Held] = {}
-        for layer in self._in_memory():
+        for layer in filter(None, (known, *self._in_memory())):
             if some := list(filter(layer.__contains__, keys)):
                 held.update(zip(some, map(layer.__getitem__, some), strict=True))
-                keys = list(filterfalse(held.__contains__, keys))
+                keys = list(filterfalse(held.__contains__, keys)) if len(some) < len(keys) else ()
         if BlindPut in map(type, held.values()):
             held.update({key: self._tables.settle(key) for key, one in held.items() if type(one) is BlindPut})
         found = cast(Known, held)
@@ -229,18 +229,23 @@ class EnvStateStore(ABC):
     def _in_memory(self) -> list[Mapping[bytes, Held]]:
         """The records that need no lookup, newest first."""
         active, frozen = self._tables.active, self._tables.frozen
-        layers: list[Mapping[bytes, Held]] = [active.data, {} if frozen is None else frozen.data, self._cache.records]
-        return list(filter(None, layers))
+        return [active.data, {} if frozen is None else frozen.data, self._cache.records]
+
+    def _not_in_memory(self, keys: Iterable[bytes]) -> Iterable[bytes]:
+        for layer in filter(None, self._in_memory()):
+            keys = filterfalse(layer.__contains__, keys)
+        return keys
 
     def preload(self, keys: Sequence[bytes]) -> Iterator[None]:
-        cache, left = self._cache, sorted(dict.fromkeys(keys))
+        cache, left = self._cache, sorted(dict.fromkeys(self._not_in_memory(keys)))
         room, at = cache.bytes_max // PRELOAD_SHARE, 0
         while at < len(left) and room > 0:
             half = room // 2  # for the values of a step, and as much for the rest of its records
-            wanted = some = left[at : at + min(PRELOAD_STEP_KEYS, 1 + half // ENTRY_OVERHEAD_BYTES)]
-            for layer in self._in_memory():  # they may have changed since the last step
-                wanted = list(filterfalse(layer.__contains__, wanted))
+            some = left[at : at + min(PRELOAD_STEP_KEYS, 1 + half // ENTRY_OVERHEAD_BYTES)]
+            wanted = list(self._not_in_memory(some))  # they may have been written or read since the last step
             try:
+                if not at and is_unused(self._txn, left):
+                    return
                 found = find_some(self._txn, wanted, min(PRELOAD_STEP_BYTES, half))
             except DamagedRecord:
                 return  # the write reports it, if it needs the record
