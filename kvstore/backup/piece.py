@@ -9,6 +9,8 @@ from __future__ import annotations
 import hashlib
 import os
 from collections.abc import Callable, Iterator
+from itertools import compress
+from operator import lt
 from pathlib import Path
 
 import msgspec
@@ -34,7 +36,7 @@ from kvstore.backup.frames import (
 )
 from kvstore.base.errors import DamagedRecord
 from kvstore.storage.keys import DATA
-from kvstore.storage.records import check
+from kvstore.storage.records import check_all
 from kvstore.storage.state.chunks import Pair, decode_chunk
 from kvstore.storage.syscalls import sync_file
 
@@ -118,19 +120,9 @@ class PieceCheck:
             raise BackupDamaged(f"block {self._blocks}: {error}") from None
         if chunk.group != header.shard or chunk.number != self._blocks or self._last_block:
             raise BackupDamaged(f"expected block {self._blocks}, found block {chunk.number} of shard {chunk.group}")
-        low, high = DATA + header.start, DATA + header.end
-        last = self._key
         pairs = chunk.pairs()
-        for key, record in pairs:
-            if not low <= key < high or key <= last:
-                raise BackupDamaged(f"block {self._blocks}: key {key!r} is out of order or out of range")
-            try:
-                if record or header.since is None:
-                    check(key, record)
-            except DamagedRecord as error:
-                raise BackupDamaged(f"block {self._blocks}: {error}") from None
-            last = key
-            self._size += len(key) + len(record)
+        if pairs:
+            self._accept_records(chunk.flat[::2], chunk.flat[1::2], header)
         self.ttls_ms = [0] * len(pairs) if self._attributes is None else self._attributes.ttls_ms
         if len(self.ttls_ms) != len(pairs):
             raise BackupDamaged(f"block {self._blocks} has {len(pairs)} records but {len(self.ttls_ms)} TTLs")
@@ -139,11 +131,26 @@ class PieceCheck:
             raise BackupDamaged(f"block {self._blocks} has {len(pairs)} records but {len(self.leases)} leases")
         self._attributes = None
         self._expiring += 2 * len(pairs) - self.ttls_ms.count(0) - self.leases.count(0)
-        self._key = last
         self._last_block = chunk.last
         self._blocks += 1
         self._records += len(pairs)
         return pairs
+
+    def _accept_records(self, keys: list[bytes], records: list[bytes], header: PieceHeader) -> None:
+        in_order = list(map(lt, [self._key, *keys], keys))
+        in_order[0] &= DATA + header.start <= keys[0]
+        in_order[-1] &= keys[-1] < DATA + header.end
+        if not all(in_order):
+            key = keys[in_order.index(False)]
+            raise BackupDamaged(f"block {self._blocks}: key {key!r} is out of order or out of range")
+        self._key = keys[-1]
+        self._size += sum(map(len, keys)) + sum(map(len, records))
+        if header.since is not None:  # without its tombstones
+            keys, records = list(compress(keys, records)), list(filter(None, records))
+        try:
+            check_all(keys, records)
+        except DamagedRecord as error:
+            raise BackupDamaged(f"block {self._blocks}: {error}") from None
 
     def info(self, file: str, sha256: str, file_bytes: int) -> PieceInfo:
         """Raises BackupDamaged if the piece is not whole."""

@@ -23,7 +23,6 @@ from kvstore.backup.frames import LeaseGrant
 from kvstore.backup.manifest import Keyspace, Manifest
 from kvstore.backup.piece_files import Advance
 from kvstore.base.limits import (
-    KEYSPACE_PREFIX_BYTES,
     KIB,
     RESTORE_RECORDS_MAX,
     REVISION_RESTORED_MAX,
@@ -34,8 +33,7 @@ from kvstore.base.revision_floor import SECOND, at_time, floor_above
 from kvstore.operations import Item
 from kvstore.operations.snapshots import Lifetime
 from kvstore.remote.window import Window
-from kvstore.storage.keys import DATA
-from kvstore.storage.records import decode_data
+from kvstore.storage.records import decode_items
 
 GAP_BEFORE_0_6 = 10**12  # the least that earlier releases added to a backup's revision
 HEADROOM = 10**9  # for the writes during a restore; earlier releases began this far below their floor
@@ -66,8 +64,8 @@ class Sink(Protocol):
     async def write(self, key: bytes, fields: Sequence[object], *, divisible: bool) -> Written | None:
         """Send a restore request to the shard of `key`. None if a `divisible` one spans shards."""
 
-    def stored(self, page_keys: int) -> AsyncGenerator[Item, None]:
-        """The current records, in key order."""
+    def stored(self, page_keys: int) -> AsyncGenerator[list[Item], None]:
+        """The current records in key order, in pages that are not empty."""
 
 
 class Contents(Protocol):
@@ -162,16 +160,17 @@ class KeyspaceRestore:
         """Compare the keyspace with the source. Both are in key order, so one pass over each is enough."""
         source, end = self.records(), (None, (0, 0))
         item, lifetime = next(source, end)
-        async with aclosing(self._sink.stored(SCAN_KEYS_MAX)) as stored:
-            async for found in stored:
-                while item is not None and item.key < found.key:
-                    if missing and not any(lifetime):
-                        yield "missing", item.key
-                    item, lifetime = next(source, end)
-                if found != item and (kind := self._judge(found, item, leased=bool(lifetime[1]))):
-                    yield kind, found.key
-                if item is not None and item.key == found.key:
-                    item, lifetime = next(source, end)
+        async with aclosing(self._sink.stored(SCAN_KEYS_MAX)) as pages:
+            async for page in pages:
+                for found in page:
+                    while item is not None and item.key < found.key:
+                        if missing and not any(lifetime):
+                            yield "missing", item.key
+                        item, lifetime = next(source, end)
+                    if found != item and (kind := self._judge(found, item, leased=bool(lifetime[1]))):
+                        yield kind, found.key
+                    if item is not None and item.key == found.key:
+                        item, lifetime = next(source, end)
         while missing and item is not None:
             if not any(lifetime):
                 yield "missing", item.key
@@ -231,9 +230,6 @@ def _batches(
 ) -> Iterator[tuple[list[Item], list[Lifetime], int]]:
     """(records, their lifetimes, bytes) in key order. Raises BackupDamaged."""
     for block in blocks_of(rows, BATCH_BYTES, records_max):
-        batch = []
-        for stored, raw, _, _ in block:
-            record = decode_data(stored, raw)
-            key = stored[len(DATA) + KEYSPACE_PREFIX_BYTES :]
-            batch.append(Item(key, record.value, record.mod_revision, record.create_revision, record.version))
-        yield batch, [row[2:] for row in block], sum([len(row[0]) + len(row[1]) for row in block])
+        keys, raws, ttls_ms, leases = zip(*block, strict=True)
+        lifetimes = list(zip(ttls_ms, leases, strict=True))
+        yield decode_items(keys, raws), lifetimes, sum(map(len, keys)) + sum(map(len, raws))

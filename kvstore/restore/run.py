@@ -7,6 +7,7 @@ Invariant: a keyspace is marked in the cluster from before its first record unti
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import AsyncGenerator, Callable, Sequence
 from functools import partial
 from typing import Any
@@ -67,16 +68,31 @@ class RestSink:
             hint = f"raise the nodes' --max-value-bytes, then {RESUME_HINT}" if failed.code == "TOO_LARGE" else ""
             raise CommandFailed(failed.code, failed.message, hint=hint or RESUME_HINT) from None
 
-    async def stored(self, page_keys: int) -> AsyncGenerator[Item, None]:
-        cursor: str | None = ""
-        while cursor is not None:
-            query = f"?limit={page_keys}" + (f"&cursor={quote(cursor, safe='')}" if cursor else "")
-            read = partial(self._rest.get, self._path + query, dict[str, Any])
-            page = await self._uploader.retry(read, final=("NOT_FOUND",))
-            for row in page["items"]:
-                key, value = field_bytes(row, "key"), field_bytes(row, "value")
-                yield Item(key, value, row["mod_revision"], row["create_revision"], row["version"])
-            cursor = page["cursor"]
+    async def stored(self, page_keys: int) -> AsyncGenerator[list[Item], None]:
+        """The node reads the next page while the caller examines this one."""
+        reading = asyncio.create_task(self._page(page_keys, ""))
+        try:
+            cursor: str | None = ""
+            while cursor is not None:
+                page = await reading
+                if (cursor := page["cursor"]) is not None:
+                    reading = asyncio.create_task(self._page(page_keys, cursor))
+                    await asyncio.sleep(0)  # sends the request
+                if page["items"]:
+                    yield list(map(_item_of, page["items"]))
+        finally:
+            reading.cancel()
+            await asyncio.gather(reading, return_exceptions=True)
+
+    async def _page(self, keys: int, cursor: str) -> dict[str, Any]:
+        query = f"?limit={keys}" + (f"&cursor={quote(cursor, safe='')}" if cursor else "")
+        read = partial(self._rest.get, self._path + query, dict[str, Any])
+        return await self._uploader.retry(read, final=("NOT_FOUND",))
+
+
+def _item_of(row: dict[str, Any]) -> Item:
+    key, value = field_bytes(row, "key"), field_bytes(row, "value")
+    return Item(key, value, row["mod_revision"], row["create_revision"], row["version"])
 
 
 class RestoreRun:

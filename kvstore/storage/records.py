@@ -13,7 +13,7 @@ Invariant: a record that fails its checksum raises DamagedRecord and is never re
 from __future__ import annotations
 
 import struct
-from collections.abc import Container, Iterable
+from collections.abc import Container, Iterable, Sequence
 from itertools import compress
 from operator import itemgetter
 from typing import TypeVar
@@ -22,6 +22,8 @@ from zlib import crc32
 import msgspec
 
 from kvstore.base.errors import DamagedRecord
+from kvstore.base.limits import KEYSPACE_PREFIX_BYTES
+from kvstore.operations import Item
 from kvstore.storage.keys import DATA, LOG_KEY_BYTES, LOG_KEY_FORMAT, LogKind
 from kvstore.storage.planes import without_plane
 from kvstore.storage.protocol import Record, ReplicaIdentity, ShardImage
@@ -71,6 +73,13 @@ def are_sound(keys: Iterable[bytes], raws: Iterable[bytes]) -> bool:
 def check(key: bytes, record: bytes | memoryview) -> None:
     if not is_sound(key, record):
         raise DamagedRecord(f"the record {key!r} ({len(record)} bytes) does not match its checksum")
+
+
+def check_all(keys: Sequence[bytes], raws: Sequence[bytes]) -> None:
+    """`check` for each pair, without a call for each if they are sound."""
+    if not are_sound(keys, raws):
+        for key, raw in zip(keys, raws, strict=True):
+            check(key, raw)
 
 
 def encode_entry(group: int, entry: Entry) -> bytes:
@@ -155,6 +164,16 @@ def decode_pairs(pairs: Iterable[tuple[bytes, bytes]], hidden: Container[bytes])
             mod, create, version = _unpack_data(raw)
             decoded.append((key, Record(raw[_DATA_HEAD_BYTES:-CRC_BYTES], mod, create, version)))
     return decoded
+
+
+def decode_items(keys: Sequence[bytes], raws: Sequence[bytes]) -> list[Item]:
+    """Stored records as items with user keys. Raises DamagedRecord."""
+    if min(map(len, raws), default=_DATA_BYTES_MIN) < _DATA_BYTES_MIN or not are_sound(keys, raws):
+        list(map(decode_data, keys, raws))  # which names the key
+    return [
+        Item(key[len(DATA) + KEYSPACE_PREFIX_BYTES :], raw[_DATA_HEAD_BYTES:-CRC_BYTES], mod, create, version)
+        for key, raw, (mod, create, version) in zip(keys, raws, map(_unpack_data, raws), strict=True)
+    ]
 
 
 _encode = msgspec.msgpack.Encoder().encode

@@ -38,7 +38,7 @@ class Shard:
 
     async def stored(self, page_keys):
         if self.revision:
-            yield Mock()
+            yield [Mock()]
 
 
 class Sites:
