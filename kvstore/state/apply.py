@@ -271,8 +271,8 @@ class Executor:
                 start, end = self.user_bounds
                 return start <= operation.key and (not end or b"" < operation.end <= end)
             case Restore():
-                keys = (operation.key, *[item.key for item in operation.records])
-                return all(self.start <= self.prefix + key < self.end for key in keys)
+                named = [operation.key, *[item.key for item in operation.records]]
+                return self.start <= self.prefix + min(named) and self.prefix + max(named) < self.end
             case _:
                 return self.start <= self.prefix + operation.key < self.end
 

@@ -20,7 +20,7 @@ import click
 from kvstore.base import documents
 from kvstore.base.errors import KVError
 from kvstore.base.ids import DEFAULT_KEYSPACE_NAME
-from kvstore.base.limits import ETCD_REQUEST_BYTES_DEFAULT, KIB, LONG_KEY_BYTES_MAX
+from kvstore.base.limits import ETCD_REQUEST_BYTES_DEFAULT, LONG_KEY_BYTES_MAX, MIB, RESTORE_RECORDS_MAX
 from kvstore.base.text import counted
 from kvstore.base.versions import Feature
 from kvstore.cli.progress import ProgressLine
@@ -40,8 +40,7 @@ from kvstore.remote.shard_routes import field_bytes
 from kvstore.restore.upload import Uploader
 
 ETCD_KEYSPACE = "etcd"  # as for --etcd-listen
-BATCH_BYTES = 256 * KIB  # a node applies a batch without yielding; this takes it about a millisecond
-BATCH_RECORDS = 250
+BATCH_BYTES = 1 * MIB  # a node applies a batch without yielding; a full one takes it one or two milliseconds
 REQUEST_SECONDS = 30.0
 PATIENCE_SECONDS = 60.0  # for listing and creating the keyspace
 ENDED_TTL_MS = 1  # for a lease that had keys at the copied revision but has ended since
@@ -204,7 +203,7 @@ def _batches(keys: list[SourceKey]) -> Iterator[list[SourceKey]]:
             message = f"the key that starts with {readable(one.key[:80])} has {len(one.key):,} bytes"
             raise CommandFailed("TOO_LARGE", f"{message}; at most {LONG_KEY_BYTES_MAX:,} are allowed")
         added = len(one.key) + len(one.value)
-        if batch and (size + added > BATCH_BYTES or len(batch) == BATCH_RECORDS):
+        if batch and (size + added > BATCH_BYTES or len(batch) == RESTORE_RECORDS_MAX):
             yield batch
             batch, size = [], 0
         batch.append(one)

@@ -221,13 +221,15 @@ class StateWriter(Writer):
 
 
 def _changes_of(block: memoryview, bytes_min: int) -> list[Change]:
-    """Skips a block of mostly small values, to judge by the length in its header (MessagePack's `array 16`)."""
+    """Skips a block without large values, or of mostly small ones, to judge by its header (`array 16`)."""
     if len(block) < bytes_min or (block[0] == 0xDC and len(block) < int.from_bytes(block[1:3]) * bytes_min // 4):
         return []
     try:
-        return _decode_block(block)
+        changes = _decode_block(block)
     except (msgspec.DecodeError, UnicodeDecodeError):  # the store keeps any bytes; readers of history report them
         return []
+    sizes = [len(found.value) for one in changes for found in (one.record, one.previous) if found is not None]
+    return changes if max(sizes, default=0) >= bytes_min else []
 
 
 def recount(txn: StateWriter, low: bytes, checkpoint: Checkpoint) -> bytes | None:
