@@ -27,6 +27,7 @@ from benchmarks.subjects import (
     memory,
     nodes,
     overload,
+    releases,
     repair,
     snapshots,
     soak,
@@ -56,6 +57,7 @@ SUBJECTS = {
     "etcd-api": Subject(
         etcd_api.measure, 165, "the same gRPC requests to both stores", uses_etcd=True, uses_h2load=True
     ),
+    "releases": Subject(releases.measure, 480, "kvctl bench on each release"),
     "scale": Subject(throughput.scale, 125, "more shards, nodes and clients"),
     "nodes": Subject(nodes.measure, 240, "a model of scaling out, and forwarded requests", uses_h2load=True),
     "repair": Subject(repair.measure, 100, "replacing a lost node, beside release 0.4.0"),

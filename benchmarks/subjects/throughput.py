@@ -22,7 +22,7 @@ WORKLOADS = "get", "put"  # reads first, because writes leave background work be
 LOADS = list(product(WORKLOADS, (1, CALLERS)))
 
 
-def _label(workload: str, callers: int) -> str:
+def label_of(workload: str, callers: int) -> str:
     return f"{workload.capitalize()}, {callers} caller{'s' * (callers > 1)}"
 
 
@@ -37,7 +37,7 @@ async def native(run: Run) -> list[Table]:
             if other:
                 seconds = run.seconds(writes=workload == "put")
                 sides["etcd"] = partial(etcd.sample, other.addresses, other.pids, workload, callers, run.keys, seconds)
-            table.add_load(_label(workload, callers), *(await run.alternate(sides)).values())
+            table.add_load(label_of(workload, callers), *(await run.alternate(sides)).values())
     return [table]
 
 
@@ -84,7 +84,7 @@ async def security(run: Run) -> list[Table]:
                 "plain": partial(clusters.sample, run, plain, workload, CALLERS),
             }
             ours, theirs = (zip(*rounds, strict=True) for rounds in (await run.alternate(sides)).values())
-            table.add(_label(workload, CALLERS), *map(ratio, ours, theirs))
+            table.add(label_of(workload, CALLERS), *map(ratio, ours, theirs))
     return [table]
 
 
@@ -110,5 +110,5 @@ async def regression(run: Run) -> list[Table]:
         for workload, callers in LOADS:
             sides = {name: partial(sample, *store, workload, callers) for name, store in stores.items()}
             samples = await run.alternate(sides, rounds=run.size(4, 1))  # each side goes first equally often
-            table.add_load(_label(workload, callers), *samples.values())
+            table.add_load(label_of(workload, callers), *samples.values())
     return [table]
