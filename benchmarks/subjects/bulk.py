@@ -9,14 +9,13 @@ from collections.abc import Awaitable, Callable, Sequence
 from contextlib import AsyncExitStack
 from functools import partial
 
-from benchmarks import clusters, etcd
+from benchmarks import clusters, etcd, releases
 from benchmarks.grpc_client import connect
 from benchmarks.load import VALUE, closed_loop, key_of, native_call
 from benchmarks.processes import SecondProcess, written_bytes
 from benchmarks.report import BESIDE_ETCD, Table, middle, ratio
 from benchmarks.run import ROOT, Run
 from benchmarks.subjects.bystanders import LONE_KEY, beside
-from benchmarks.subjects.integrity import RELEASE, RELEASE_COMMIT
 from kvstore import __version__
 from kvstore.api.etcd import messages as pb
 from kvstore.client import Client, Put
@@ -45,13 +44,14 @@ async def _batches(run: Run, second: SecondProcess) -> Table:
 
     async with AsyncExitStack() as stack:
         sides = {}
-        for name, checkout in {"ours": ROOT, "theirs": await clusters.checkout(run, RELEASE_COMMIT)}.items():
+        previous = await clusters.checkout(run, releases.COMMITS[releases.PREVIOUS])
+        for name, checkout in {"ours": ROOT, "theirs": previous}.items():
             cluster = await stack.enter_async_context(clusters.kvstore(run, checkout=checkout))
             await cluster.ask("n1", "PUT", "/v1/keyspaces/other", {})
             await clusters.place_leaders(cluster, ["n1"])  # callers meet only if they share an event loop
             sides[name] = partial(sample, cluster)
         ours, theirs = (list(zip(*rounds, strict=True)) for rounds in (await run.alternate(sides)).values())
-    table = Table([f"{CALLERS} callers with batches of {BATCH_PUTS:,} puts", __version__, RELEASE, "Ratio"])
+    table = Table([f"{CALLERS} callers with batches of {BATCH_PUTS:,} puts", __version__, releases.PREVIOUS, "Ratio"])
     labels = "Get p99, same keyspace, ms", "Get p99, other keyspace, ms", "Puts/s"
     for label, new, old in zip(labels, ours, theirs, strict=True):
         table.add(label, middle(new), middle(old), ratio(new, old))

@@ -20,7 +20,7 @@ from itertools import islice
 from statistics import median
 from typing import Any
 
-from benchmarks import clusters, report
+from benchmarks import clusters, releases, report
 from benchmarks.load import VALUE, Sample, closed_loop, cpu_seconds, key_of, native_call, percentile, scattered_keys
 from benchmarks.report import Table, middle, ratio
 from benchmarks.run import ROOT, Run
@@ -29,7 +29,8 @@ from kvstore.base.limits import MIB
 from kvstore.client import Client
 from kvstore.testing.process_cluster import ProcessCluster
 
-RELEASE, RELEASE_COMMIT = "0.4.0", "50c9055a"
+RELEASE = "0.4.0"
+RELEASE_COMMIT = releases.COMMITS[RELEASE]
 ROUNDS, SCRUB_ROUNDS = 6, 4  # even, so that each side goes first equally often
 SCRUB_SECONDS = {"scrub": "0.001", "idle": "0"}
 LONE_SECONDS = 3.0

@@ -12,7 +12,7 @@ from functools import partial
 from typing import NamedTuple
 
 from benchmarks import clusters, etcd, h2load
-from benchmarks.load import WARMUP_SECONDS, closed_loop, cpu_seconds, key_of, native_call, scattered_keys
+from benchmarks.load import WARMUP_SECONDS, cpu_seconds, key_of, native_call, scattered_keys
 from benchmarks.report import Table, middle, ratio
 from benchmarks.run import Run
 from benchmarks.subjects import etcd_api
@@ -21,6 +21,8 @@ from kvstore.testing.process_cluster import ProcessCluster
 SHARDS_PER_NODE = 4
 CALLERS_PER_THREE_NODES = 256
 KEYS_PER_NODE = 2_000
+WAVES = {"get": 400, "put": 80}
+ROUNDS = 6
 TICK_SECONDS = 0.01  # the resolution of CPU time
 HIBERNATION_SECONDS = 4.5  # until shards that are only read stop their heartbeats
 REQUESTS = {"Get": (etcd.RANGE, etcd_api.GET), "Txn": (etcd.TXN, etcd_api.UPDATE)}
@@ -45,8 +47,9 @@ async def measure(run: Run) -> list[Table]:
     async with AsyncExitStack() as stack:
         sides = {shape.label: await _start(run, stack, shape) for shape in shapes}
         await asyncio.sleep(0 if run.scale == "smoke" else HIBERNATION_SECONDS)
+        rounds = run.size(ROUNDS, 1)
         gets, puts = [
-            await run.alternate({label: partial(_rate, run, side, workload) for label, side in sides.items()})
+            await run.alternate({label: partial(_rate, run, side, workload) for label, side in sides.items()}, rounds)
             for workload in ("get", "put")
         ]
         for label, side in sides.items():
@@ -74,29 +77,30 @@ async def _start(run: Run, stack: AsyncExitStack, shape: Shape) -> list[ProcessC
 
 async def _rate(run: Run, side: list[ProcessCluster], workload: str) -> float:
     """Operations per CPU-second of the busiest node."""
-    seconds = run.seconds(writes=True) * (1 if workload == "put" else 0.6)
-    loads = [_load(cluster, workload, _keys(run, cluster), seconds) for cluster in side]
-    if workload == "put":
-        loads = [clusters.with_flush(one, seconds, load) for one, load in zip(side, loads, strict=True)]
-    counts, busiest = zip(*await asyncio.gather(*loads), strict=True)
+    waves = run.size(WAVES[workload], 4)
+    counts, busiest = zip(
+        *await asyncio.gather(*[_load(one, workload, _keys(run, one), waves) for one in side]), strict=True
+    )
     return float(sum(counts) / max(busiest))
 
 
-async def _load(cluster: ProcessCluster, workload: str, keys: int, seconds: float) -> tuple[int, float]:
-    """The operations, and the CPU seconds of the busiest node."""
-    pids, done = clusters.pids(cluster), 0
+async def _load(cluster: ProcessCluster, workload: str, keys: int, waves: int) -> tuple[int, float]:
+    """The operations, and the CPU seconds of the busiest node with its flush.
 
-    async def counted() -> None:
-        nonlocal done
-        await call()
-        done += 1
-
+    In a closed loop, the size of the batches would depend on how the processes happen to share the cores.
+    """
+    pids = clusters.pids(cluster)
+    callers = CALLERS_PER_THREE_NODES * len(pids) // 3
     async with cluster.client(timeout=clusters.TIMEOUT_SECONDS) as kv:
         call = native_call(kv, workload, scattered_keys(keys))
         await asyncio.gather(*(kv.get(key_of(number)) for number in range(0, keys, 50)))  # connects to every leader
         before = [cpu_seconds([pid]) for pid in pids]
-        await closed_loop([counted] * (CALLERS_PER_THREE_NODES * len(pids) // 3), seconds)
-        return done, max(TICK_SECONDS, *(cpu_seconds([pid]) - used for pid, used in zip(pids, before, strict=True)))
+        for _ in range(waves):
+            await asyncio.gather(*(call() for _ in range(callers)))
+        if workload == "put":
+            await clusters.flush(cluster)
+        used = [cpu_seconds([pid]) - earlier for pid, earlier in zip(pids, before, strict=True)]
+    return waves * callers, max(TICK_SECONDS, *used)
 
 
 async def _forwarding(run: Run) -> Table:
