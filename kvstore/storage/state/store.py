@@ -58,6 +58,7 @@ from kvstore.storage.protocol import (
     nobody_waits,
     value_bytes,
 )
+from kvstore.storage.state import lookup
 from kvstore.storage.state.block_gc import BlockCollector
 from kvstore.storage.state.chunks import InstallProgress
 from kvstore.storage.state.flush_job import SCATTERED_KEY_BYTES, SETTLED_AT_ONCE, FlushJob, has_run, settle
@@ -198,15 +199,18 @@ class EnvStateStore(ABC):
         cached = self._cache.records
         found: list[Record | None] = []
         missed: Known = {}
+        together = len(keys) >= lookup.TOGETHER_KEYS_MIN
         for key in keys:
             held = active.get(key, ABSENT)
-            if held is ABSENT:
-                if frozen is None or (held := frozen.get(key, ABSENT)) is ABSENT:
-                    held = cached.get(key, ABSENT)
-                if held is ABSENT:
-                    missed[key] = None
-            found.append(tables.settle(key) if type(held) is BlindPut else held)
-        if missed:
+            if held is ABSENT and frozen is not None:
+                held = frozen.get(key, ABSENT)
+            if held is not ABSENT:
+                found.append(tables.settle(key) if type(held) is BlindPut else held)
+                continue
+            if (record := cached.get(key, ABSENT)) is ABSENT:
+                record = missed[key] = None if together else find(self._txn, key)
+            found.append(record)
+        if missed and together:
             missed = find_some(self._txn, sorted(missed), sys.maxsize)
             found = list(map(missed.get, keys, found))
         self._cache.note(len(keys), missed)
@@ -280,10 +284,11 @@ class EnvStateStore(ABC):
             active.commands += 1
             active.bytes += len(value) - len(held.value)
             return record, held, held
-        if old is ABSENT:
-            old = self.get(key)
-        if self._cache.records:
+        if self._cache.records or self._tables.frozen is not None or key in active.data:
+            old = self.get(key) if old is ABSENT else old
             self._cache.forget(key)
+        elif old is ABSENT:
+            old = find(self._txn, key)
         if old is None:
             record = Record(value, revision, revision, 1)
             if self._counts.bounds:
