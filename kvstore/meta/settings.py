@@ -37,8 +37,8 @@ class Thresholds(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_field
     rebalance: bool = True
     """If false, automatic balancing and merging stop. Repair, drain, spread, split and scatter continue."""
     regroup: bool = True
-    """Keeps shards on few sets of nodes, which makes writes cheaper, but repairs and load balancing slower. If false,
-    replicas move without regard to the other nodes of their shard."""
+    """Keeps shards on few sets of nodes, so that two failures rarely stop a shard, but repairs and load balancing are
+    slower. If false, replicas move without regard to the other nodes of their shard."""
     split_bytes: Annotated[int, Meta(ge=1 * MIB, le=4096 * MIB)] = 64 * MIB
     """Unless set explicitly, this and merge_bytes are lower bounds; see placement/model/shard_size."""
     split_load: Annotated[int, Meta(ge=10, le=1_000_000_000)] = 100_000
