@@ -6,13 +6,11 @@ Invariant: the store is unchanged afterwards. The writes stay in its memtable, a
 from __future__ import annotations
 
 import contextlib
-from collections.abc import Iterator
-from typing import Any, cast
+from collections.abc import Iterator, Mapping
 
 from kvstore.state.command import decode_entry, decode_payload
-from kvstore.state.data import ShardData
 from kvstore.state.shard import ShardState
-from kvstore.storage.protocol import GroupLog, Held, Record, StateStore
+from kvstore.storage.protocol import ABSENT, GroupLog, Held, Known, Record, StateStore
 from raft import Entry, EntryKind
 
 READ_BYTES = 1 << 20  # of log entries at a time
@@ -39,7 +37,7 @@ def replayed(store: StateStore, group: int, log: GroupLog) -> Iterator[ShardStat
     """The state before the first structural entry. Raises DamagedRecord, and AssertionError like any apply."""
     scratch = _Undoable(store)
     try:
-        state = ShardState.load(group, store.shards()[group], store.sessions(group), cast(ShardData, scratch))
+        state = ShardState.load(group, store.shards()[group], store.sessions(group), scratch)
         for entry in entries_after(log, state.applied_index):
             if is_structural(entry):
                 break
@@ -55,18 +53,21 @@ def replayed(store: StateStore, group: int, log: GroupLog) -> Iterator[ShardStat
 
 
 class _Undoable:
-    """Records how to undo the writes of `ShardData`. Reads pass through."""
+    """Records how to undo the writes of `ShardData`. It names each method, so none can write unrecorded."""
 
     def __init__(self, store: StateStore) -> None:
         self._store = store
         self.changes: list[tuple[bytes, Held]] = []
-
-    def __getattr__(self, name: str) -> Any:
-        return getattr(self._store, name)
+        self.get, self.get_many, self.find_many, self.exists = store.get, store.get_many, store.find_many, store.exists
+        self.scan, self.page, self.count, self.undo = store.scan, store.page, store.count, store.undo
 
     def _note(self, key: bytes, held: Held) -> Held:
         self.changes.append((key, held))
         return held
+
+    def _note_all(self, records: Mapping[bytes, Record], helds: list[Held]) -> list[Held]:
+        self.changes += zip(records, helds, strict=True)
+        return helds
 
     def put(self, key: bytes, record: Record) -> Held:
         return self._note(key, self._store.put(key, record))
@@ -74,9 +75,17 @@ class _Undoable:
     def put_blind(self, key: bytes, value: bytes, revision: int) -> Held:
         return self._note(key, self._store.put_blind(key, value, revision))
 
-    def overwrite(self, key: bytes, value: bytes, revision: int) -> tuple[Record, Record | None, Held]:
-        record, old, held = self._store.overwrite(key, value, revision)
+    def overwrite(
+        self, key: bytes, value: bytes, revision: int, old: Record | None = ABSENT
+    ) -> tuple[Record, Record | None, Held]:
+        record, old, held = self._store.overwrite(key, value, revision, old)
         return record, old, self._note(key, held)
+
+    def put_many(self, records: Mapping[bytes, Record], olds: Known) -> list[Held]:
+        return self._note_all(records, self._store.put_many(records, olds))
+
+    def delete_many(self, olds: Mapping[bytes, Record], *, moved: bool) -> list[Held]:
+        return self._note_all(olds, self._store.delete_many(olds, moved=moved))
 
     def delete(self, key: bytes, moved_bytes: int = 0) -> Held:
         return self._note(key, self._store.delete(key, moved_bytes))
