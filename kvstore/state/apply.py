@@ -14,9 +14,8 @@ Invariant: all writes are within the shard's range at that index, so replay cann
 from __future__ import annotations
 
 import re
-from bisect import bisect_left
 from collections.abc import Iterable, Mapping, Sequence
-from itertools import accumulate, compress, repeat
+from itertools import repeat
 from operator import attrgetter, itemgetter
 from typing import Final, cast
 
@@ -32,32 +31,26 @@ from kvstore.operations import (
     Compare,
     Condition,
     Delete,
-    DeletePage,
     DeleteRange,
     Failure,
     Found,
     Get,
     Incr,
-    Item,
     LeasedPut,
     Mismatch,
     Mutation,
     Put,
-    RangeDeleted,
     ReadOperation,
     Restore,
-    Restored,
     Result,
     Scan,
     SetTtl,
     TimedCas,
     TimedPut,
-    TimedRestore,
     Txn,
 )
 from kvstore.operations.clipping import fits
 from kvstore.operations.etcd import NestedTxn
-from kvstore.operations.mirror import MirroredKey
 from kvstore.operations.snapshots import ChangePin, Lifetime, ReadPin
 from kvstore.operations.traits import Access
 from kvstore.operations.two_phase import Prepare
@@ -71,7 +64,6 @@ from kvstore.state.lease_records import Lease
 from kvstore.state.leases import Leases
 from kvstore.state.locks import Locks
 from kvstore.state.maintenance import NEVER_CORRECTED, RULES_0_4
-from kvstore.state.reads import next_key
 from kvstore.state.shard_meta import StateLimits
 from kvstore.state.timers import Timers
 from kvstore.storage.planes import KEY_LEASES, TIMERS
@@ -86,7 +78,7 @@ BATCH_TOO_LARGE: Final = Failure(
 )
 FEW_WRITES: Final = 8  # cannot exceed change_limits.REPLACED_BYTES_MAX, since no request exceeds 8 MiB
 _WRITES: Final = (Put, Delete, Cas)
-_KEY, _VALUE = attrgetter("key"), attrgetter("value")
+_VALUE = attrgetter("value")
 _USER_KEY = itemgetter(slice(KEYSPACE_PREFIX_BYTES, None))
 _INTEGER: Final = re.compile(rb"-?[0-9]{1,19}")
 
@@ -294,10 +286,6 @@ class Executor:
                 return self._cas(operation)
             case Batch():
                 return self._batch(operation)
-            case DeleteRange():
-                return self._delete_range(operation)
-            case Restore():
-                return self._restore(operation)
             case Incr():
                 return self._incr(operation)
             case SetTtl():
@@ -337,6 +325,13 @@ class Executor:
         self.revision = revisions[-1]
         return revisions
 
+    def plain_puts(self, writes: Sequence[object]) -> tuple[list[bytes], list[bytes]] | None:
+        """The full keys and the values, if all writes are puts without a TTL or a lease."""
+        if set(map(type, writes)) != {Put}:
+            return None
+        puts = cast(Sequence[Put], writes)
+        return [self.prefix + one.key for one in puts], [one.value for one in puts]
+
     def put_together(self, keys: list[bytes], values: list[bytes], known: Known) -> int:
         """Write full keys of the shard at the next revision, and return it. It uses up `known`."""
         revision = self.revision + 1
@@ -370,7 +365,7 @@ class Executor:
                 record = written[key] = Record(value, revision, old.create_revision or revision, old.version + 1)
                 replaced += len(old.value)
             changes.append(Change(user_key, revision, record, old))
-        if replaced > room or not self._are_permanent(keys):  # `known` lacks keys only in the first case
+        if replaced > room or not self.skip_lifetimes(keys):  # `known` lacks keys only in the first case
             return False
         self.put_many(written, known)
         log.add_all(changes, replaced)
@@ -383,8 +378,8 @@ class Executor:
         self.fresh_bytes += sum(map(len, new_to_table(records, helds)))
         self.fresh_bytes += value_bytes(new_to_table(records.values(), helds))
 
-    def _are_permanent(self, keys: list[bytes]) -> bool:
-        """Whether none of these full keys has a TTL or a lease. If so, it has done what `_time` would do for each."""
+    def skip_lifetimes(self, keys: list[bytes]) -> bool:
+        """Stands for `_time(key, 0)` for all these full keys. False, without any effect, if one has a TTL or lease."""
         for plane in [TIMERS] * bool(self.timers.elapsed) + [KEY_LEASES] * self.leases.has_keys:
             if any(self.store.find_many(list(map(plane.__add__, keys)), 0, {}).values()):
                 return False
@@ -509,7 +504,7 @@ class Executor:
     def place(self, keys: list[bytes], records: Iterable[Record], ttls_ms: list[int], known: Known) -> None:
         """Store another cluster's records under full keys. They take no revision, so the caller ends the history."""
         self.put_many(dict(zip(keys, records, strict=True)), known)
-        if any(ttls_ms) or len(keys) < self.many_keys or not self._are_permanent(keys):
+        if any(ttls_ms) or len(keys) < self.many_keys or not self.skip_lifetimes(keys):
             for key, ttl_ms in zip(keys, ttls_ms, strict=True):
                 self._time(key, ttl_ms)
 
@@ -580,13 +575,12 @@ class Executor:
         if self.budget <= 0:
             return ANSWERS_TOO_LARGE
         known: Known = {}
-        if set(map(type, operation.operations)) == {Put}:
-            puts = cast(list[Put], operation.operations)
-            keys, values = [self.prefix + one.key for one in puts], [one.value for one in puts]
+        if puts := self.plain_puts(operation.operations):
+            keys, values = puts
             if self._may_be_oversize(len(keys)) and (refused := self.oversize_of(keys, values, known)):
                 return refused
             revision = self.put_together(keys, values, known)
-            return BatchDone(revision, [revision] * len(puts))
+            return BatchDone(revision, [revision] * len(keys))
         reads = self._batch_reads(operation, known)
         if not isinstance(reads, list):
             return reads
@@ -639,75 +633,6 @@ class Executor:
             reads.append(current)
         self.budget = budget
         return reads
-
-    def _delete_range(self, operation: DeleteRange) -> RangeDeleted:
-        """Stops at the limit, or once it has read delete_range_bytes_max.
-
-        The bytes are counted here, not by the store: where the command stops is part of the replicated result.
-        """
-        start, end = self.bounds(operation.start, operation.end)
-        bytes_max = self.limits.delete_range_bytes_max
-        deleted = 0
-        bytes_read = 0
-        cursor: bytes | None = None
-        more = start < end
-        while more and deleted < operation.limit and bytes_read < bytes_max:
-            limit = operation.limit - deleted
-            pairs, more = self.store.scan(start, end, limit=limit, bytes_max=bytes_max - bytes_read)
-            assert pairs or not more
-            if pairs:
-                totals = list(accumulate([len(key) + len(record.value) for key, record in pairs]))
-                olds = dict(pairs[: bisect_left(totals, bytes_max - bytes_read) + 1])
-                keys = list(olds)
-                self.remove_all(olds, has_lifetimes=len(keys) < self.many_keys or not self._are_permanent(keys))
-                deleted, bytes_read = deleted + len(keys), bytes_read + totals[len(keys) - 1]
-                more = more or len(keys) < len(pairs)
-                cursor = next_key(keys[-1][KEYSPACE_PREFIX_BYTES:], self.key_bytes_max)
-                if cursor is None:
-                    break
-                start = self.prefix + cursor
-        if deleted:
-            self.revision += 1
-        if not more or cursor is None:
-            cursor = (operation.end or self.user_bounds[1]) if type(operation) is DeletePage else None
-        return RangeDeleted(deleted, self.revision if deleted else 0, cursor)
-
-    def _restore(self, operation: Restore) -> Restored:
-        keys = self.full_keys(map(_KEY, operation.records))
-        ttls_ms = operation.ttls_ms if isinstance(operation, TimedRestore) else [0] * len(keys)
-        newer = self._are_newer(keys, operation.records, known := self.store.find_many(keys, REPLACED_BYTES_MAX, {}))
-        self.place(
-            list(compress(keys, newer)),
-            records_of(compress(operation.records, newer)),
-            list(compress(ttls_ms, newer)),
-            known,
-        )
-        if self.settings is not None and any(newer):
-            # Records with old revisions cannot be events. A new revision without history ends every earlier position.
-            self.raise_revision(self.revision + 1)
-            if self.log is not None:
-                self.log.complete = False
-        self.raise_revision(operation.revision)
-        self.uncounted -= 1  # counts as one write, like a batch
-        end = self.end[KEYSPACE_PREFIX_BYTES:] if self.end.startswith(self.prefix) else b""
-        return Restored(self.revision, end)
-
-    def _are_newer(self, keys: list[bytes], items: list[Item], known: Known) -> list[bool]:
-        """Whether each item is newer than the record of its key, and than the earlier items with that key."""
-        if len(known) == len(keys) and not any(known.values()):
-            return [True] * len(keys)
-        latest: dict[bytes, Record | Item] = {}
-        newer = []
-        for key, item in zip(keys, items, strict=True):
-            old = latest.get(key) or (known[key] if key in known else self.store.get(key))
-            newer.append(old is None or old.mod_revision < item.mod_revision)
-            if newer[-1]:
-                latest[key] = item
-        return newer
-
-
-def records_of(items: Iterable[Item | MirroredKey]) -> list[Record]:
-    return [Record(one.value or b"", one.mod_revision, one.create_revision, one.version) for one in items]
 
 
 def _holds(operation: Cas, old: Record | None) -> bool:

@@ -12,7 +12,7 @@ import operator
 from collections.abc import Iterator, Sequence
 from heapq import merge
 from itertools import islice
-from typing import Final, cast
+from typing import Final
 
 import msgspec
 
@@ -91,9 +91,8 @@ def execute_txn(executor: Executor, txn: Txn) -> TxnDone | Failure:
 
 def apply_intents(executor: Executor, intents: Sequence[Intent], known: Known) -> int:
     """Write at one new revision and return it, or 0 if no key changes. It uses up `known`."""
-    if len(intents) >= executor.many_keys and set(map(type, intents)) == {Put}:
-        puts = cast(Sequence[Put], intents)
-        return executor.put_together([executor.prefix + one.key for one in puts], [one.value for one in puts], known)
+    if len(intents) >= executor.many_keys and (puts := executor.plain_puts(intents)):
+        return executor.put_together(*puts, known)
     revision, changed = executor.revision + 1, False
     for intent in intents:
         key = executor.prefix + intent.key

@@ -11,6 +11,7 @@ from kvstore.operations import (
     Failure,
     Mutation,
     Put,
+    Restore,
     Result,
     Txn,
 )
@@ -35,8 +36,10 @@ from kvstore.state.mirror import NOT_ACTIVE, execute_mirror, is_for_passive
 from kvstore.state.nested import execute_nested, execute_put_all
 from kvstore.state.participant import Participant
 from kvstore.state.pins import PIN_IN_SESSION
+from kvstore.state.range_delete import execute_delete_range
 from kvstore.state.reader import NOT_ACTIVATED
 from kvstore.state.recorder import Recorder
+from kvstore.state.restore import execute_restore
 from kvstore.state.sessions import Sessions
 
 _COMMON = frozenset((Put, Delete, Cas, Batch))  # these skip the isinstance checks, which take microseconds
@@ -68,8 +71,12 @@ def dispatch(executor: Executor, sessions: Sessions, recorder: Recorder, operati
         return Participant(executor, sessions).execute(operation)
     if isinstance(operation, LeaseMutation):
         return executor.leases.execute(operation)
+    if isinstance(operation, DeleteRange):
+        return execute_delete_range(executor, operation)
     if isinstance(operation, Import):
         return execute_import(executor, operation)
+    if isinstance(operation, Restore):  # after Import, its subclass
+        return execute_restore(executor, operation)
     if isinstance(operation, Mirror):
         return execute_mirror(executor, operation)
     if isinstance(operation, ChangePin):

@@ -18,9 +18,10 @@ from kvstore.base.errors import Code, DamagedRecord
 from kvstore.operations import Failure, Restored
 from kvstore.operations.imports import Import, TimedImport
 from kvstore.operations.leases import LEASE_KEYS_MAX, home_key
-from kvstore.state.apply import Executor, records_of
+from kvstore.state.apply import Executor
 from kvstore.state.lease_records import IMPORT_KEY
 from kvstore.state.leases import LEASE_NOT_FOUND, TOO_MANY_KEYS
+from kvstore.state.restore import records_of
 from kvstore.storage.planes import LEASE_TIMERS, LEASES
 from kvstore.storage.protocol import Record
 

@@ -21,9 +21,10 @@ from kvstore.operations import Failure, Mutation, Restore, Restored
 from kvstore.operations.leases import ForgetKeys, home_key
 from kvstore.operations.mirror import Keys, LeaseKeys, LiveLeases, Mirror, MirroredKey, Rows, StartTimers
 from kvstore.operations.two_phase import TWO_PHASE, Prepare
-from kvstore.state.apply import Executor, records_of
+from kvstore.state.apply import Executor
 from kvstore.state.lease_records import HOME_BYTES, SWEEP
 from kvstore.state.reads import next_key
+from kvstore.state.restore import records_of
 from kvstore.storage.planes import LEASE_TIMERS
 
 EXAMINED_MAX = RESTORE_RECORDS_MAX + 2  # stored keys or lease timers, in one step; it decides the results of apply
