@@ -32,7 +32,6 @@ from kvstore.base.limits import (
     COST_BYTES,
     ETCD_REQUEST_BYTES_MAX,
     FRAME_OPERATIONS_MAX,
-    REQUEST_BYTES_MAX,
     ROUTES_WAIT_MS_MAX,
     SCAN_BYTES_MAX,
     STREAM_PROTOCOL,
@@ -637,8 +636,6 @@ def _estimated_cost(frame: Mutate | Read | Writes | Gets) -> int:
 def _hand_back_excess(results: list[Result]) -> None:
     """Keep the values that fit into half a reply, which leaves ample room for their framing."""
     room = _REPLY_BYTES_MAX // 2
-    if len(results) * REQUEST_BYTES_MAX <= room:  # no value is larger than the request that stored it
-        return
     for position, result in enumerate(results):
         if isinstance(result, Found):
             if len(result.value) > room:
