@@ -44,7 +44,7 @@ from kvstore.state.shard import ShardState
 from kvstore.state.timers import Timer
 from kvstore.storage.errors import FileDamaged
 from kvstore.storage.planes import KEY_LEASES, LEASE_TIMERS, LEASES, TIMERS, without_plane
-from kvstore.storage.protocol import ABSENT, Held, KeyCount, Known, Record
+from kvstore.storage.protocol import ABSENT, Held, KeyCount, Known, Record, find_each
 
 NEEDS_LOST: Final = Failure(
     int(Code.UNAVAILABLE),
@@ -174,12 +174,7 @@ class Attempt:
         return list(map(self.get, keys))
 
     def find_many(self, keys: Sequence[bytes], bytes_max: int, known: Known) -> Known:
-        found: Known = {}
-        for key in dict.fromkeys(keys):
-            record = found[key] = self.get(key)
-            if record is not None and (bytes_max := bytes_max - len(record.value)) < 0:
-                break
-        return found
+        return find_each(self.get, dict.fromkeys(keys), bytes_max)
 
     def exists(self, key: bytes) -> bool:
         try:

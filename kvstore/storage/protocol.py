@@ -33,7 +33,7 @@ def dismantled(held: dict[Any, Any] | list[Any]) -> Iterator[None]:
     """Empty the container in small steps, for `StateStore.free`."""
     take: Callable[[], object] = held.popitem if isinstance(held, dict) else held.pop
     while held:
-        list(starmap(take, repeat((), min(DISMANTLE_STEP, len(held)))))
+        list(starmap(take, repeat((), min(DISMANTLE_STEP, len(held)))))  # calls `take` without a loop in Python
         yield
 
 
@@ -200,6 +200,16 @@ Known = dict[bytes, Record | None]
 
 def value_bytes(records: Iterable[Held]) -> int:
     return sum([len(one.value) for one in records if one is not None])
+
+
+def find_each(get: Callable[[bytes], Record | None], keys: Iterable[bytes], bytes_max: int) -> Known:
+    """Look keys up one by one. It stops after the one whose value takes the total above `bytes_max`."""
+    found: Known = {}
+    for key in keys:
+        record = found[key] = get(key)
+        if record is not None and (bytes_max := bytes_max - len(record.value)) < 0:
+            break
+    return found
 
 
 def new_to_table(items: Iterable[T], helds: Iterable[Held]) -> Iterator[T]:

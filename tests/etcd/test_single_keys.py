@@ -64,6 +64,16 @@ class ShortRequests(RandomRequests):
         }
 
 
+def taken_with_equal_responses(monkeypatch, translator, responses):
+    """Assert that the responses are the same without the translator, and return how many requests it took."""
+    taken, translate = [], getattr(kv_requests, translator)
+    monkeypatch.setattr(kv_requests, translator, lambda *given: taken.append(translate(*given)) or taken[-1])
+    direct = responses()
+    monkeypatch.setattr(kv_requests, translator, lambda *_: None)
+    assert direct == responses()
+    return sum(map(bool, taken))
+
+
 @pytest.mark.slow
 def test_short_transactions_get_the_responses_of_the_general_code(monkeypatch):
     def responses():
@@ -82,12 +92,7 @@ def test_short_transactions_get_the_responses_of_the_general_code(monkeypatch):
         run(scenario, nodes=1)
         return seen
 
-    taken, translate = [], kv_requests.to_short_txn
-    monkeypatch.setattr(kv_requests, "to_short_txn", lambda *given: taken.append(translate(*given)) or taken[-1])
-    direct = responses()
-    assert sum(map(bool, taken)) > 150
-    monkeypatch.setattr(kv_requests, "to_short_txn", lambda *_: None)
-    assert direct == responses()
+    assert taken_with_equal_responses(monkeypatch, "to_short_txn", responses) > 150
 
 
 def txn_of_puts(requests):
@@ -120,12 +125,7 @@ def test_transactions_of_puts_get_the_responses_of_the_general_code(monkeypatch)
         run(scenario, nodes=3)
         return seen
 
-    taken, translate = [], kv_requests.to_put_all
-    monkeypatch.setattr(kv_requests, "to_put_all", lambda *given: taken.append(translate(*given)) or taken[-1])
-    direct = responses()
-    assert 60 < sum(map(bool, taken)) < 100
-    monkeypatch.setattr(kv_requests, "to_put_all", lambda *_: None)
-    assert direct == responses()
+    assert 60 < taken_with_equal_responses(monkeypatch, "to_put_all", responses) < 100
 
 
 def submitted(service, operation, **options):

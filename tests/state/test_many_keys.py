@@ -85,7 +85,7 @@ async def test_a_random_log_leaves_the_same_state(seed, kind, monkeypatch):
     monkeypatch.setattr(Executor, "many_keys", 1 << 30)
     monkeypatch.setattr(lookup, "TOGETHER_KEYS_MIN", 1 << 30)
     monkeypatch.setattr(flush_job, "ENCODED_KEYS_MAX", 1)
-    monkeypatch.setattr(flush_job, "_is_unused", lambda *_: False)
+    monkeypatch.setattr(flush_job, "_fill_a_gap", lambda *_: False)
     assert together == await trace(seed, kind)
 
 

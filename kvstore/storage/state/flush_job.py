@@ -122,7 +122,7 @@ class FlushJob:
             if BlindPut in map(type, held):
                 keys, found = self._resolve(txn, keys, held, group, checkpoint)
             stored = list(map(DATA.__add__, keys))
-            is_new = _is_unused(txn, stored)
+            is_new = _fill_a_gap(txn, stored)
             if group is not None:
                 self._grown[group] += sum(map(len, compress(keys, found))) + value_bytes(found)
                 self._grown[group] -= 0 if is_new else _stored_bytes(txn, stored, checkpoint)
@@ -239,7 +239,7 @@ def _has_long_keys(stored: list[bytes]) -> bool:
     return max(map(len, stored), default=0) > HEAD_BYTES
 
 
-def _is_unused(txn: Reader, stored: list[bytes]) -> bool:
+def _fill_a_gap(txn: Reader, stored: list[bytes]) -> bool:
     """Whether the file has no record from the first to the last of these keys, so that they will share their pages."""
     if not stored or _has_long_keys(stored):
         return False

@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
+from functools import partial
+
 from kvstore.base.errors import DamagedRecord
 from kvstore.base.key_ranges import prefix_end
 from kvstore.storage.inventory.reader import Reader
 from kvstore.storage.keys import DATA
 from kvstore.storage.planes import without_plane
-from kvstore.storage.protocol import Known, Record
+from kvstore.storage.protocol import Known, Record, find_each
 from kvstore.storage.records import decode_data
 from kvstore.storage.reduced import MARK
 from kvstore.storage.state.long_keys import HEAD_BYTES, locate
@@ -35,15 +37,11 @@ def is_unused(txn: Reader, keys: list[bytes]) -> bool:
 
 def find_some(txn: Reader, keys: list[bytes], bytes_max: int) -> Known:
     """`find` for ascending keys. It stops after the one whose value takes the total above `bytes_max`."""
-    found: Known = {}
     if len(keys) < TOGETHER_KEYS_MIN or max(map(len, keys)) >= HEAD_BYTES - len(DATA):
-        for key in keys:
-            record = found[key] = find(txn, key)
-            if record is not None and (bytes_max := bytes_max - len(record.value)) < 0:
-                break
-        return found
+        return find_each(partial(find, txn), keys, bytes_max)
     if is_unused(txn, keys):
         return dict.fromkeys(keys)
+    found: Known = {}
     places = list(map(DATA.__add__, keys))
     for key, stored, raw in zip(keys, places, txn.get_each(places), strict=True):
         if raw is None:
