@@ -44,6 +44,20 @@ BUGS = (
         world=Store("etcd", (), {**_BRIEF, "small_buffers": True}),
     ),
     Bug(
+        name="etcd-puts-one-by-one",
+        says="An etcd transaction of plain puts gives its first key a revision of its own.",
+        seen="classic",
+        patches=(
+            Edit(
+                "kvstore.state.nested:execute_put_all",
+                "return executor.put_together(keys, puts.values, known)",
+                "executor.put_together(keys[:1], puts.values[:1], known)\n"
+                "    return executor.put_together(keys[1:], puts.values[1:], known)",
+            ),
+        ),
+        world=Store("etcd", (), _BRIEF),
+    ),
+    Bug(
         name="direct-write-sent-anew",
         says="When `SyncClient` loses the response to a direct write, it retries outside the write's session.",
         seen="classic",

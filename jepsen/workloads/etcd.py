@@ -1,6 +1,6 @@
 """The etcd API as Kubernetes uses it: conditional writes, paged lists, watches, leases, range deletes, compaction.
 
-etcd_check.py describes the results.
+It also sends transactions of plain puts, as loaders do. etcd_check.py describes the results.
 """
 
 from __future__ import annotations
@@ -28,7 +28,7 @@ PAST_REVISIONS = 30
 READY_SECONDS_MAX = 60.0
 DRAIN_SECONDS_MAX = 30.0
 DRAIN_PAUSE_SECONDS = 0.25
-SHARES = {"put": 40, "delete": 8, "read": 28, "scan": 18, "compact": 4, "lease": 2, "clear": 3}
+SHARES = {"put": 40, "delete": 8, "read": 28, "scan": 18, "compact": 4, "lease": 2, "clear": 3, "fill": 5}
 
 
 class Etcd(Workload):
@@ -68,6 +68,9 @@ class Etcd(Workload):
             return Op(kind, None, rng.random() < 0.3)
         if kind == "clear":
             return Op(kind)
+        if kind == "fill":
+            numbers = rng.sample(range(KEYS), rng.randint(2, KEYS))
+            return Op(kind, None, [f"v{self._count}", [f"{OBJECTS}{number}" for number in numbers]])
         if kind == "compact":
             return Op(kind, None, rng.randrange(PAST_REVISIONS))
         if kind == "lease":
@@ -93,6 +96,12 @@ class Etcd(Workload):
             self._cache.clear()
             self._revision = max(self._revision, revision)
             return [revision, deleted]
+        if op.f == "fill":
+            value, keys = op.value
+            revision = await self._client.put_all(keys, value)
+            self._cache |= dict.fromkeys(keys, revision)
+            self._revision = max(self._revision, revision)
+            return [revision, len(keys)]
         if op.f == "compact":
             revision = max(1, self._revision - op.value)
             self._compacted = max(self._compacted, revision)
@@ -158,6 +167,7 @@ class Etcd(Workload):
         segments = [row for _, output in results(history, "drain") for rows in output[4] for row in rows]
         numbers: dict[str, object] = {
             "writes": sum(output[1] for _, output in results(history, *WRITES)),
+            "filled": sum(output[1] for _, output in results(history, "fill")),
             "cleared": sum(output[1] for _, output in results(history, "clear")),
             "watches": len(segments),
             "events": sum(len(row[3]) for row in segments),

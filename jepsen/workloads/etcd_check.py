@@ -6,6 +6,7 @@
     read     key                        [revision, records]
     scan           whether in the past  [revision, records, whether an empty page had `more`]
     clear                               [revision, number of objects deleted]
+    fill           [value, keys]        [revision, number of objects written]
     lease                               as in lease_check.py
     drain                               [revision, records, leases, highest compaction requested, segments by watcher]
 
@@ -70,16 +71,26 @@ class Changes:
                     self.complaints.append(Complaint(f"{record} was also seen as {known}", [one, other]))
         for one, (revision, succeeded, _, _) in results(history, *WRITES):
             if succeeded:
-                written = Record(str(one.key), revision, None if one.input is None else str(one.input))
-                known, other = self.records.setdefault((written.key, revision), (written, one))
-                if known.value != written.value:
-                    self.complaints.append(Complaint(f"{written} was seen as {known}", [one, other]))
+                self._add(Record(str(one.key), revision, None if one.input is None else str(one.input)), one)
+        seen_at = {record.value: record.revision for record, _ in self.records.values()}
+        acknowledged = {one.line: output[0] for one, output in results(history, "fill")}
+        self._shared_values: set[str | None] = {None}
+        for one, value, keys in _fills(history):
+            self._shared_values.add(value)
+            if revision := acknowledged.get(one.line) or seen_at.get(value):  # one of its keys is evidence for all
+                for key in keys:
+                    self._add(Record(key, revision, value), one)
         self._revisions: dict[str, list[int]] = {}
         self._keys: dict[int, list[str]] = {}
         for key, revision in sorted(self.records):
             self._revisions.setdefault(key, []).append(revision)
             self._keys.setdefault(revision, []).append(key)
         self._whole = self._keys.keys() - _partly_seen(history)  # the revisions of which all changes are known
+
+    def _add(self, written: Record, by: Operation) -> None:
+        known, other = self.records.setdefault((written.key, written.revision), (written, by))
+        if known.value != written.value:
+            self.complaints.append(Complaint(f"{written} was seen as {known}", [by, other]))
 
     def keys(self, prefix: str) -> list[str]:
         return [key for key in self._revisions if key.startswith(prefix)]
@@ -100,11 +111,17 @@ class Changes:
         return f"{key} had mod_revision {claimed} at revision {revision}, but it was {last}" if wrong else None
 
     def shared_revisions(self) -> Iterator[Complaint]:
-        """No request of this workload puts a key and changes another."""
+        """Only the keys of one delete or of one fill share a revision."""
         for revision, keys in self._keys.items():
             found = [self.records[key, revision] for key in keys]
-            if len(found) > 1 and any(record.value is not None for record, _ in found):
+            values = {record.value for record, _ in found}
+            if len(values) > 1 or (len(found) > 1 and not values <= self._shared_values):
                 yield Complaint(f"revision {revision} was given to changes of {keys}", [one for _, one in found])
+
+
+def _fills(history: History) -> list[tuple[Operation, str, list[str]]]:
+    inputs: list[tuple[Operation, Any]] = [(one, one.input) for one in history.operations if one.f == "fill"]
+    return [(one, value, keys) for one, (value, keys) in inputs]
 
 
 def _partly_seen(history: History) -> set[int]:
@@ -144,7 +161,8 @@ def check_etcd(history: History) -> Iterator[Complaint]:
 
 def _real_time(history: History) -> Iterator[Complaint]:
     """A revision is at least that of every operation that returned before the call, and a write's is higher."""
-    current = [pair for pair in results(history, *WRITES, "read", "scan", "clear") if pair[0].input is not True]
+    changing = (*WRITES, "clear", "fill")
+    current = [pair for pair in results(history, *changing, "read", "scan") if pair[0].input is not True]
     returned = sorted(current, key=lambda pair: pair[0].ret, reverse=True)
     highest, witness = 0, None
     for one, output in sorted(current, key=lambda pair: pair[0].call):
@@ -152,7 +170,7 @@ def _real_time(history: History) -> Iterator[Complaint]:
             earlier, (revision, *_) = returned.pop()
             if revision > highest:
                 highest, witness = revision, earlier
-        if witness is not None and output[0] < highest + (one.f in (*WRITES, "clear") and bool(output[1])):
+        if witness is not None and output[0] < highest + (one.f in changing and bool(output[1])):
             text = f"the {one.f} at line {one.line} returned revision {output[0]} after revision {highest} was returned"
             yield Complaint(text, [witness, one])
 
@@ -172,8 +190,9 @@ def _clears(history: History, changes: Changes) -> Iterator[Complaint]:
 
 
 def _origins(history: History, changes: Changes) -> Iterator[Complaint]:
-    """Each object's value comes from one put that may have succeeded, and was written once."""
+    """Each object's value comes from one put or fill that may have succeeded, and was written once."""
     puts = {(one.key, one.input): one for one in history.operations if one.f == "put"}
+    puts |= {(key, value): one for one, value, keys in _fills(history) for key in keys}
     written: dict[str, int] = {}
     for record, seen in changes.records.values():
         if record.value is None or not record.key.startswith(OBJECTS):

@@ -150,11 +150,12 @@ class EtcdClient:
         found = [_record(kv) for kv in response.responses[0].response_range.kvs]
         return response.header.revision, response.succeeded, found
 
-    async def put_all(self, keys: list[str], value: str) -> None:
+    async def put_all(self, keys: list[str], value: str) -> int:
+        """Put the keys in one transaction, and return its revision."""
         txn = pb.TxnRequest()
         for key in keys:
             txn.success.add(request_put=pb.PutRequest(key=key.encode(), value=value.encode()))
-        await self._ask("KV/Txn", txn, pb.TxnResponse)
+        return int((await self._ask("KV/Txn", txn, pb.TxnResponse)).header.revision)
 
     async def delete_prefix(self, prefix: str) -> tuple[int, int]:
         """The revision, and the number of keys."""

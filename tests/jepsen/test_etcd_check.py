@@ -88,3 +88,33 @@ def test_a_range_delete_must_be_whole():
     assert cleared(4, 1) == []
     assert any("deleted 2 keys, but a watch delivered 1 events" in line for line in cleared(4, 2))
     assert any("had mod_revision 0 at revision 3" in line for line in cleared(3, 0))
+
+
+OTHER = f"{OBJECTS}1"
+FIRST, SECOND = [KEY, 2, "f", 2, 1, 0], [OTHER, 2, "f", 2, 1, 0]
+
+
+@pytest.mark.parametrize(
+    ("outcome", "records", "events", "complaint"),
+    [
+        ("ok", [FIRST, SECOND], [FIRST, SECOND], None),
+        ("info", [FIRST, SECOND], [FIRST, SECOND], None),
+        ("info", [], [], None),
+        ("fail", [FIRST, SECOND], [FIRST, SECOND], "reported as not done"),
+        ("ok", [], [], "had mod_revision 0 at revision 2"),
+        ("info", [FIRST], [FIRST], f"{OTHER} had mod_revision 0 at revision 2"),
+        ("info", [FIRST, SECOND], [FIRST], f"missed the change of {OTHER}"),
+        ("ok", [FIRST, [OTHER, 1, "f", 1, 1, 0]], [FIRST], "was also applied at revision"),
+        ("ok", [FIRST, SECOND, [f"{OBJECTS}2", 2, "g", 2, 1, 0]], [FIRST, SECOND], "revision 2 was given to changes"),
+    ],
+)
+def test_a_transaction_of_puts_must_be_whole(outcome, records, events, complaint):
+    segment = [ROOT, 2, 2, [[one, None] for one in events], 0]
+    _, lines = judge(
+        "etcd",
+        (0, "invoke", "fill", None, ["f", [KEY, OTHER]]),
+        (0, outcome, "fill", None, [2, 2] if outcome == "ok" else None),
+        (1, "invoke", "drain", None, None),
+        (1, "ok", "drain", None, [2, records, 0, 0, [[segment]]]),
+    )
+    assert any(complaint in line for line in lines) if complaint else lines == [], lines
