@@ -349,7 +349,7 @@ def test_a_copy_of_an_unfinished_restore_is_not_taken_for_the_whole(made, monkey
             return [one["what"] for one in answer if one["check"] == "restore_unfinished"]
 
         interrupted(ctl, monkeypatch, "restore", "arc")
-        assert findings() == ["a restore into keyspace shop has not finished"]
+        assert findings() == ["a restore or etcd import into keyspace shop has not finished"]
         assert "restoring" in ctl("keyspaces").stdout
         for command in (("backup", "partial"), ("backup", "verify", "partial"), ("archive", "cut", "later")):
             assert "keys may be missing: shop" in ctl(*command).stderr, command

@@ -122,7 +122,7 @@ def test_a_checkpointed_lease_starts_with_its_remaining_time(cluster, ctl, saved
     send, get = Uploader._send, Rest.get
 
     async def to_an_older_cluster(uploader, endpoint, body, method):
-        if len(msgspec.msgpack.decode(body)) > 7:
+        if body and len(msgspec.msgpack.decode(body)) > 7:
             raise CommandFailed("UNAVAILABLE", "refused")
         return await send(uploader, endpoint, body, method)
 
@@ -167,7 +167,11 @@ def test_a_restored_file_with_a_raised_revision(cluster, ctl, saved, tmp_path):
     assert records(cluster, "raised") == expected_records(saved)
 
 
-def test_a_prefix_is_continued_by_running_it_again(cluster, ctl, saved, monkeypatch):
+def restoring(ctl):
+    return [row["name"] for row in ctl.json("keyspaces") if row.get("restoring")]
+
+
+def test_an_interrupted_import_is_marked_until_it_is_run_again(cluster, ctl, saved, tmp_path, monkeypatch):
     monkeypatch.setattr(etcd_import, "BATCH_BYTES", 300)
     store, calls = etcd_import.Migration._store, []
 
@@ -180,8 +184,15 @@ def test_a_prefix_is_continued_by_running_it_again(cluster, ctl, saved, monkeypa
     monkeypatch.setattr(etcd_import.Migration, "_store", failing)
     command = ("import", str(saved.snapshot), "--keyspace", "part", "--prefix", "k/")
     assert "incomplete" in ctl(*command, exit_code=1).stderr
-    assert "already has keys" in ctl("import", str(saved.member), *command[2:], exit_code=1).stderr
+    assert "part" in restoring(ctl)
+    assert "import into keyspace part has not finished" in ctl("doctor", exit_code=None).stdout
+    assert "keys may be missing: part" in ctl("backup", str(tmp_path / "half"), "--only", "part").stderr
+    refusal = ctl("import", str(saved.member), *command[2:], exit_code=1).stderr
+    assert "already has keys" in refusal
+    assert "unfinished import" in refusal
     assert ctl.json(*command)["leases"] == 1
+    assert "unfinished" not in ctl(*command, exit_code=1).stderr
+    assert "part" not in restoring(ctl)
     assert calls[2] == calls[3]
     assert records(cluster, "part") == expected_records(saved, b"k/")
 

@@ -114,10 +114,10 @@ def unfinished_restores(evidence: Evidence) -> Iterator[Finding]:
             yield Finding(
                 check="restore_unfinished",
                 level=WARNING,
-                what=f"a restore into keyspace {name} has not finished",
+                what=f"a restore or etcd import into keyspace {name} has not finished",
                 why="the keyspace may hold only part of its keys, and so may its backups",
                 next=[
-                    "unless it is still running, repeat the kvctl restore command",
+                    "unless it is still running, repeat the kvctl restore or import command",
                     f"to keep the keyspace as it is: kvctl keyspaces end-restore {name}",
                 ],
             )

@@ -2,6 +2,7 @@
 
 Invariant: keys are stored in order, one request at a time, so the shard's last key is the point to resume from.
 Invariant: no lease's TTL starts before the key counts have been compared.
+Invariant: the keyspace is marked as `restoring` from before the first key until after the last step.
 """
 
 from __future__ import annotations
@@ -22,7 +23,7 @@ from kvstore.base.errors import KVError
 from kvstore.base.ids import DEFAULT_KEYSPACE_NAME
 from kvstore.base.limits import ETCD_REQUEST_BYTES_DEFAULT, LONG_KEY_BYTES_MAX, MIB, RESTORE_RECORDS_MAX
 from kvstore.base.text import counted
-from kvstore.base.versions import Feature
+from kvstore.base.versions import OLDEST, ClusterVersion, Feature
 from kvstore.cli.progress import ProgressLine
 from kvstore.cli.records import readable
 from kvstore.cli.render import print_json, warn
@@ -75,9 +76,13 @@ class Migration:
                 raise
             tried = resume or isinstance(self._source, FileSource)
             other = "use another --keyspace" if tried else "use --resume after an interruption, or another --keyspace"
+            if row is not None and row.get("restoring"):
+                other = f"it holds an unfinished import or restore: resume that one, or {self._start_over}"
             raise CommandFailed("REFUSED", failed.message, hint=other) from None
         try:
+            await self._mark(restoring=True)
             done = await self._complete(last_key)
+            await self._mark(restoring=False)
         except KVError as error:
             raise self._stopped(failure.from_error(error, reading=True)) from None
         except CommandFailed as failed:
@@ -104,6 +109,12 @@ class Migration:
                 return await self._step("resume")
             except CommandFailed as again:
                 raise (failed if again.code == "INVALID" else again) from None
+
+    async def _mark(self, *, restoring: bool) -> None:
+        async with self._target.rest(seconds=PATIENCE_SECONDS) as rest:
+            version = ClusterVersion((await rest.get("/v1/routes", documents.Routes)).get("cluster_version", OLDEST))
+        if version.allows(Feature.LINEAGE):
+            await self._uploader.post(b"", (), final=("DISK_FULL",), method="PUT" if restoring else "DELETE")
 
     async def _complete(self, last_key: bytes) -> dict[str, int]:
         expected = await self._copy(last_key) if self._revision else None

@@ -86,7 +86,7 @@ def etcd_options(function: Callable[..., Any]) -> Callable[..., Any]:
     options = (
         click.option("--from-etcd", metavar="URL", callback=_endpoint, help="Copy a live etcd instead of a file."),
         click.option("--prefix", type=KEY, metavar="TEXT", help="Copy only etcd's keys with this prefix."),
-        click.option("--resume", is_flag=True, help="Continue an interrupted copy of a live etcd."),
+        click.option("--resume", is_flag=True, help="Continue an interrupted import from etcd."),
         click.option("--etcd-user", metavar="NAME", help="The etcd user."),
         click.option("--etcd-password-file", type=file, help="That user's password. [KVCTL_ETCD_PASSWORD]"),
         click.option("--etcd-ca-file", type=file, help="CA certificate that verifies etcd."),
