@@ -497,17 +497,13 @@ class Client:
     ) -> list[int | KVError]:
         """Store items independently, and return a revision or an error for each, in order.
 
-        `ttl` and `timeout` apply to each put. The iterable is consumed lazily.
+        Items with the same key are sent one after another, so the last wins. `ttl` and `timeout` apply to each put.
+        The iterable is consumed lazily.
         """
         submitter = self._opened()
         ms = 0 if ttl is None else ttl_ms(ttl)
-
-        def submit() -> Iterator[tuple[asyncio.Future[Any], int]]:
-            for data, stored in pairs_of(items):
-                operation = TimedPut(0, data, stored, ms) if ms else Put(0, data, stored)
-                yield submitter.submit_checked(operation, data, MUTATION, timeout), len(stored)
-
-        results = await submitter.many(submit())
+        puts = (TimedPut(0, data, stored, ms) if ms else Put(0, data, stored) for data, stored in pairs_of(items))
+        results = await submitter.many(submitter.put_each(puts, timeout))
         return [result if isinstance(result, (int, KVError)) else unexpected(result) for result in results]
 
     # -- transactions

@@ -81,6 +81,21 @@ async def test_a_cancelled_put_many_cancels_the_rest() -> None:
 
 
 @simulated
+async def test_a_cancelled_put_many_sends_no_repeat_of_a_key() -> None:
+    cluster = Cluster()
+    async with client_of(cluster) as kv:
+        await kv.put("warm", "up")
+        cluster.then(Delay(0.5))
+        call = asyncio.ensure_future(kv.put_many([("k", str(i)) for i in range(2_000)]))
+        await asyncio.sleep(0.1)
+        call.cancel()
+        with pytest.raises(asyncio.CancelledError):
+            await call
+        await asyncio.sleep(1)
+        assert await kv.get("k") == b"0"
+
+
+@simulated
 async def test_closing_ends_what_is_in_flight_with_the_right_outcome() -> None:
     cluster = Cluster()
     kv = Client([cluster.nodes["n1"].address], connector=MemoryConnector(cluster))

@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import asyncio
+import dataclasses
+import random
 
 import pytest
 
@@ -372,3 +374,19 @@ async def test_low_advances_past_finished_requests() -> None:
             await slow
         await kv.put("a", "1")
         assert mutations(cluster)[-1].low == 7
+
+
+@pytest.mark.parametrize("seed", range(5))
+@simulated
+async def test_put_many_stores_the_puts_of_a_key_in_order_whatever_is_retried(seed, monkeypatch) -> None:
+    monkeypatch.setattr("kvstore.client.dispatch.submitter.MANY_WINDOW", 16)
+    cluster, rng = Cluster(), random.Random(seed)
+    cluster.limits = dataclasses.replace(cluster.limits, frame_operations_max=3)
+    items = [(b"k%d" % rng.choice((0, 1, 2, number)), b"%d" % number) for number in range(200)]
+    async with client_of(cluster, timeout=60) as kv:
+        cluster.script = lambda *_: rng.choice((None, Delay(0.01), Refuse(Code.OVERLOADED, retry_after_ms=50)))
+        revisions = await kv.put_many(items)
+        assert await kv.get_many(dict(items)) == list(dict(items).values())
+    for key in dict(items):
+        of_key = [revision for (one, _), revision in zip(items, revisions, strict=True) if one == key]
+        assert of_key == sorted(set(of_key))

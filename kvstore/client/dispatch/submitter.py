@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import asyncio
 from collections import deque
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from typing import Any
 
 from kvstore.base.errors import Invalid, KVError, Unavailable
@@ -108,6 +108,26 @@ class Submitter:
             future: asyncio.Future[Any] = self.loop.create_future()
             future.set_exception(error)
             return future
+
+    def put_each(self, puts: Iterable[Put], timeout: float | None) -> Iterator[tuple[asyncio.Future[Any], int]]:
+        """Submit puts for `many`.
+
+        Invariant: no two of them with the same key are in flight, because a retry could reorder them.
+        """
+        latest: dict[bytes, asyncio.Future[Any]] = {}
+        for put in puts:
+            if (earlier := latest.get(put.key)) is None or earlier.done():
+                future = self.submit_checked(put, put.key, MUTATION, timeout)
+            else:
+                future = self.loop.create_task(self._put_after(earlier, put, timeout))
+            latest[put.key] = future
+            if len(latest) > 2 * MANY_WINDOW:
+                latest = {key: one for key, one in latest.items() if not one.done()}
+            yield future, len(put.value)
+
+    async def _put_after(self, earlier: asyncio.Future[Any], put: Put, timeout: float | None) -> Any:
+        await asyncio.wait([earlier])  # unlike `await`, it does not pass a cancellation down the whole chain
+        return await self.submit_checked(put, put.key, MUTATION, timeout)
 
     async def many(self, submitting: Iterator[tuple[asyncio.Future[Any], int]]) -> list[Any]:
         """Collect results and errors in order, with a bounded window of operations in flight."""
