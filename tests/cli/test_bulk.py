@@ -15,6 +15,7 @@ import sys
 import threading
 import time
 from pathlib import Path
+from types import SimpleNamespace
 
 import msgspec
 import pytest
@@ -149,7 +150,7 @@ class BusyClient:
         return [1] * taken + refused
 
 
-async def test_a_store_that_is_behind_is_waited_for(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_a_store_that_is_behind_is_waited_for() -> None:
     """A slow disk may need longer than one operation's timeout to clear its backlog. Only rejected puts are resent."""
     pairs = [(b"%d" % number, b"") for number in range(1_000)]
     client = BusyClient(Overloaded("busy"))
@@ -159,9 +160,46 @@ async def test_a_store_that_is_behind_is_waited_for(monkeypatch: pytest.MonkeyPa
     with pytest.raises(Timeout):
         await put_all(client, pairs)  # type: ignore[arg-type]
     assert client.asked == [1_000]
-    monkeypatch.setattr(bulk, "PATIENCE_SECONDS", 0)
-    with pytest.raises(Overloaded):
-        await put_all(BusyClient(Overloaded("busy")), pairs)  # type: ignore[arg-type]
+
+
+class LimitedClient:
+    """A fake client that takes one batch in each period, and `batches` in all. Time passes only by `sleep`."""
+
+    def __init__(self, period, batches):
+        self.now = self._free_at = 0.0
+        self._period, self._batches = period, batches
+
+    async def sleep(self, seconds):
+        until = self.now + seconds
+        await asyncio.sleep(0)
+        self.now = max(self.now, until)
+
+    async def put_many(self, pairs):
+        if not self._batches:
+            return [Overloaded("stalled", retry_after_ms=1_000)] * len(pairs)
+        if self.now < self._free_at:
+            return [Overloaded("limited", retry_after_ms=round(1_000 * (self._free_at - self.now)))] * len(pairs)
+        self._free_at, self._batches = self.now + self._period, self._batches - 1
+        return [1] * len(pairs)
+
+
+@pytest.mark.parametrize("period", [20, 200])
+@pytest.mark.parametrize("batches", [6, 5])
+async def test_an_import_waits_for_as_long_as_any_frame_makes_progress(monkeypatch, period, batches):
+    client = LimitedClient(period, batches)
+    monkeypatch.setattr(bulk, "time", SimpleNamespace(monotonic=lambda: client.now))
+    monkeypatch.setattr(bulk, "asyncio", SimpleNamespace(**vars(asyncio) | {"sleep": client.sleep}))
+    content = b"".join(encode_line(b"k%05d" % number, b"") for number in range(6 * bulk.CHUNK_LINES))
+
+    async def at_once(read):
+        return read()
+
+    monkeypatch.setattr(bulk, "in_daemon_thread", at_once)  # so that all frames are in flight together
+    run = Import(client, ProgressLine("importing"), from_line=1)
+    with contextlib.nullcontext() if batches == 6 else pytest.raises(CommandFailed, match="stalled"):
+        await run.run(Reader(io.BytesIO(content), "f", 1, False))
+    assert run.keys == batches * bulk.CHUNK_LINES
+    assert client.now < batches * period + period + 2 * bulk.PATIENCE_SECONDS
 
 
 class QuietPipe(io.BytesIO):

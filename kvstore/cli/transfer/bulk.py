@@ -46,7 +46,7 @@ if TYPE_CHECKING:
 
 CHUNK_LINES = 1_000  # a frame that a node takes in a few milliseconds
 CHUNK_BYTES = 512 * KIB  # of keys and values: large values make small frames
-PATIENCE_SECONDS = 60.0  # how long to retry while the store is overloaded, for example by a slow disk
+PATIENCE_SECONDS = 60.0  # how long to retry while an overloaded store takes nothing, for example on a slow disk
 FRAMES_MAX = 8  # in flight: enough to hide commit latency, and only a few MiB
 
 
@@ -132,20 +132,39 @@ class Reader:
         note(f"{self.name}:{line}: warning: {message}")
 
 
+class Patience:
+    """Lasts PATIENCE_SECONDS from the last progress, beyond the longest delay that the store has asked for."""
+
+    def __init__(self) -> None:
+        self._progress_at = time.monotonic()
+        self._owed = 0.0
+
+    def renew(self) -> None:
+        self._progress_at = time.monotonic()
+
+    async def wait(self, error: KVError) -> None:
+        """Sleep for the error's delay, or raise it. The client returns at once if the delay exceeds its timeout."""
+        seconds = error.retry_after_ms / 1_000
+        self._owed = max(self._owed, seconds)
+        if time.monotonic() - self._progress_at > PATIENCE_SECONDS + self._owed:
+            raise error
+        await asyncio.sleep(seconds)
+
+
 async def put_all(client: Client, pairs: Sequence[tuple[bytes, bytes]]) -> None:
     """Tries every pair, then raises the first error."""
-    for error in (await _put_fitting(client, pairs, {})).values():
+    for error in (await _put_fitting(client, pairs, {}, Patience())).values():
         raise error
 
 
 async def _put_fitting(
-    client: Client, pairs: Sequence[tuple[bytes, bytes]], ttls_ms: Mapping[int, int]
+    client: Client, pairs: Sequence[tuple[bytes, bytes]], ttls_ms: Mapping[int, int], patience: Patience
 ) -> dict[int, TooLarge]:
     """Returns the errors of oversized pairs by index, and raises any other. Waits for an overloaded store.
 
     Only the last pair of each key is sent. If that is oversized, the one before it takes its place.
     """
-    deadline = time.monotonic() + PATIENCE_SECONDS
+    patience.renew()  # the time spent on reading the pairs does not count
     too_large: dict[int, TooLarge] = {}
     unsent: dict[bytes, list[int]] = {}
     for index, (key, _) in enumerate(pairs):
@@ -167,10 +186,10 @@ async def _put_fitting(
                 raise error
         overloaded = {index: error for index, error in errors if index not in too_large}
         pending = list(overloaded)
-        if pending and time.monotonic() > deadline:
-            raise overloaded[pending[0]]
-        if pending:  # the client returns at once if the delay exceeds its timeout
-            await asyncio.sleep(overloaded[pending[0]].retry_after_ms / 1_000)
+        if len(errors) < len(results):
+            patience.renew()
+        if pending:
+            await patience.wait(overloaded[pending[0]])
         pending += [rest.pop() for index, _ in errors if index in too_large and (rest := unsent[pairs[index][0]])]
     return too_large
 
@@ -183,6 +202,7 @@ class Import:
         self._progress = progress
         self._unfinished: dict[asyncio.Task[None], Chunk] = {}  # in the order of the lines; failed ones stay
         self._last = from_line - 1  # last line handed out
+        self._patience = Patience()  # shared, because the frames take turns under a rate limit
         self.keys = 0
 
     @property
@@ -215,7 +235,8 @@ class Import:
             raise await self._stopped(stopped) from None
 
     async def _store(self, chunk: Chunk, reader: Reader) -> None:
-        too_large = await _put_fitting(self._client, chunk.pairs, chunk.ttls_ms)  # the cluster sets the value limit
+        # The cluster sets the value limit.
+        too_large = await _put_fitting(self._client, chunk.pairs, chunk.ttls_ms, self._patience)
         stored = len(chunk.pairs) - len(too_large)
         self.keys += stored
         self._progress.advance(keys=stored, position=chunk.end)
