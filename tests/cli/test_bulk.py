@@ -202,6 +202,21 @@ async def test_an_import_waits_for_as_long_as_any_frame_makes_progress(monkeypat
     assert client.now < batches * period + period + 2 * bulk.PATIENCE_SECONDS
 
 
+def test_an_import_keeps_a_second_of_the_rate_limit_in_flight(ctl, monkeypatch):
+    sizes, put_fitting = [], bulk._put_fitting
+
+    async def noting(client, pairs, *rest):
+        sizes.append(len(pairs))
+        return await put_fitting(client, pairs, *rest)
+
+    monkeypatch.setattr(bulk, "_put_fitting", noting)
+    ctl("keyspaces", "create", "limited")
+    ctl("keyspaces", "set", "limited", "--rate-limit", "800")
+    content = b"".join(encode_line(b"k%d" % number, b"") for number in range(250))
+    assert ctl.json("import", "-", "--keyspace", "limited", stdin=content)["imported"] == 250
+    assert sizes == [100, 100, 50]
+
+
 class QuietPipe(io.BytesIO):
     """A pipe that blocks after its last line and reports EOF only once `goes_on` is set."""
 
@@ -304,8 +319,7 @@ class ReorderingClient:
 
 
 @pytest.mark.parametrize("chunk_lines", [1, 3, 10, 1_000])
-async def test_the_last_record_of_a_key_wins(monkeypatch, chunk_lines):
-    monkeypatch.setattr(bulk, "CHUNK_LINES", chunk_lines)
+async def test_the_last_record_of_a_key_wins(chunk_lines):
     for seed in range(10):
         rng = random.Random(seed)
         rows = [
@@ -317,7 +331,7 @@ async def test_the_last_record_of_a_key_wins(monkeypatch, chunk_lines):
         while line <= len(rows):
             run = Import(client, ProgressLine("importing"), from_line=line)
             with contextlib.suppress(CommandFailed):
-                await run.run(Reader(io.BytesIO(content), "f", line, skip_bad=True))
+                await run.run(Reader(io.BytesIO(content), "f", line, skip_bad=True, chunk_lines=chunk_lines))
             line = run.next_line
         assert client.stored == {key: (value, ttl) for key, value, ttl in rows if value != b"huge"}, seed
 

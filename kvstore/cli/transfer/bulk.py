@@ -2,6 +2,8 @@
 
 Invariant: the last record of a key wins. Writes in flight are unordered, so no two of them ever have the same key.
 Invariant: memory is bounded by FRAMES_MAX frames of CHUNK_LINES lines or CHUNK_BYTES bytes.
+Invariant: the frames in flight cost about a second of a rate limit. A node admits a frame of any size, and the other
+           callers of the keyspace would wait until it is paid off.
 Invariant: when an import stops, all lines before the reported one are stored or superseded. Resuming there with
            `--from-line` loses nothing, and repeated puts are harmless.
 """
@@ -77,6 +79,7 @@ class Reader:
     options: ImportOptions = field(default_factory=ImportOptions)
     bad: int = 0
     key_bytes_max: int = KEY_BYTES_MAX
+    chunk_lines: int = CHUNK_LINES
     text: TextInput = field(init=False)
     _lock: threading.Lock = field(default_factory=threading.Lock)  # both the reading thread and the loop reject records
 
@@ -102,7 +105,7 @@ class Reader:
                 chunk.lines.append(line)
                 chunk.last = line - 1 if ordinal else line  # in a document, more records may follow on the same line
                 size += len(content[0]) + len(content[1])
-                if len(chunk.pairs) >= CHUNK_LINES or size >= CHUNK_BYTES:
+                if len(chunk.pairs) >= self.chunk_lines or size >= CHUNK_BYTES:
                     chunk.end = text.position
                     yield chunk
                     chunk, size = Chunk(first=chunk.last + 1), 0
@@ -291,16 +294,18 @@ async def _opened(file: str) -> AsyncIterator[io.BufferedReader]:
         yield io.BufferedReader(raw, 1024 * KIB)
 
 
-async def _key_bytes_max(target: Target) -> int:
-    """The keyspace's limit, so that an import stops exactly at an overlong key. If unknown, the nodes decide."""
+async def _follow_limits(target: Target, reader: Reader) -> None:
+    """Give the reader the keyspace's limits. If they are unknown, the nodes decide."""
+    reader.key_bytes_max = LONG_KEY_BYTES_MAX
     with contextlib.suppress(CommandFailed):
         async with target.rest() as rest:
-            if any(
-                row["name"] == target.keyspace and not row.get("long_keys")
-                for row in await rest.get("/v1/keyspaces", list[documents.Keyspace])
-            ):
-                return KEY_BYTES_MAX
-    return LONG_KEY_BYTES_MAX
+            rows = await rest.get("/v1/keyspaces", list[documents.Keyspace])
+        for row in rows:
+            if row["name"] == target.keyspace:
+                if not row.get("long_keys"):  # so that an import stops exactly at an overlong key
+                    reader.key_bytes_max = KEY_BYTES_MAX
+                if rate_limit := row.get("rate_limit"):
+                    reader.chunk_lines = min(CHUNK_LINES, max(1, rate_limit // FRAMES_MAX))
 
 
 def _encoding(_context: click.Context, _parameter: click.Parameter, name: str | None) -> str | None:
@@ -379,7 +384,7 @@ async def import_command(
 async def _import_records(target: Target, reader: Reader, total_bytes: int | None) -> None:
     begun = time.monotonic()
     async with target.client() as client:
-        reader.key_bytes_max = await _key_bytes_max(target)
+        await _follow_limits(target, reader)
         with ProgressLine("importing", total_bytes=total_bytes) as progress:
             run = Import(client, progress, from_line=reader.from_line)
             await run.run(reader)
