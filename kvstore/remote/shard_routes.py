@@ -55,9 +55,9 @@ def _parse(row: documents.Route) -> ShardRoute:
 
 def field_bytes(row: Mapping[str, object], name: str) -> bytes:
     """A field of bytes: text where it is UTF-8, else base64 under the name with `_base64`."""
-    if name in row:
-        return str(row[name]).encode()
-    return b64decode(str(row.get(f"{name}_base64", "")))
+    if f"{name}_base64" in row:
+        return b64decode(str(row[f"{name}_base64"]))
+    return str(row.get(name, "")).encode()
 
 
 class RouteIndex:

@@ -95,3 +95,7 @@ def test_long_values_are_cut_and_say_so() -> None:
     cut = shortened(b"x" * 5_000, 40)
     assert len(cut) == 40
     assert cut.endswith("… (5,000 bytes)")
+
+
+def test_base64_wins_over_the_escaped_text_that_some_documents_have_beside_it():
+    assert field_bytes({"at": "\x00\\xff", "at_base64": "AP8="}, "at") == b"\x00\xff"
