@@ -17,7 +17,7 @@ from weakref import WeakSet
 from kvstore.recipes.tasks import spawn
 
 log = logging.getLogger("kvstore.recipes")
-_repairing: WeakSet[asyncio.AbstractEventLoop] = WeakSet()
+_queued: WeakSet[asyncio.AbstractEventLoop] = WeakSet()  # loops whose repair has not begun
 
 
 class RecycledConnections:
@@ -56,12 +56,14 @@ def repair_async_connections() -> None:
     """Call this on the event loop after async work.
 
     All tasks share one thread for Django's queries. So this closes only broken connections, and does not wait for it.
+
+    Invariant: a repair begins after this call. One that has already begun may have missed the caller's failure.
     """
     loop = asyncio._get_running_loop() if _database() is not None else None
-    if loop is not None and loop not in _repairing and not getattr(loop, "simulated", False):
-        _repairing.add(loop)
+    if loop is not None and loop not in _queued and not getattr(loop, "simulated", False):
+        _queued.add(loop)
         repair = sys.modules["asgiref.sync"].sync_to_async(_close_broken)
-        spawn(repair()).add_done_callback(lambda _: _repairing.discard(loop))
+        spawn(repair(loop)).add_done_callback(lambda _: _queued.discard(loop))  # if it was cancelled first
 
 
 def _database() -> Any:
@@ -89,7 +91,8 @@ def _close_old() -> None:
             log.warning("cannot close Django's old database connections: %r", error)
 
 
-def _close_broken() -> None:
+def _close_broken(loop: asyncio.AbstractEventLoop) -> None:
+    _queued.discard(loop)
     for connection in _database().connections.all():
         if connection.errors_occurred and connection.connection is not None:
             connection.errors_occurred = False

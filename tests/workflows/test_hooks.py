@@ -286,6 +286,50 @@ asyncio.run(main())
 """
 
 
+DJANGO_BUSY_LOOP = """
+import asyncio, sys, threading
+import django
+from asgiref.sync import sync_to_async
+from django.conf import settings
+from django.db import connection
+from kvstore.recipes.django_connections import repair_async_connections
+
+settings.configure(DATABASES={"default": {"ENGINE": "django.db.backends.sqlite3", "NAME": sys.argv[1]}})
+django.setup()
+failed = threading.Event()
+
+def query():
+    with connection.cursor() as cursor:
+        cursor.execute("select 1")
+
+def drop_and_fail():
+    query()
+    connection.connection.close()
+    connection.is_usable = lambda: False
+    try:
+        query()
+    except django.db.Error:
+        failed.set()
+
+async def main():
+    repair_async_connections()
+    failing = asyncio.create_task(sync_to_async(drop_and_fail)())
+    await asyncio.sleep(0)
+    assert failed.wait(30)  # the first repair has run, but the loop has not learned of it
+    repair_async_connections()
+    await failing
+    await asyncio.sleep(0)
+    await sync_to_async(query)()
+
+asyncio.run(main())
+"""
+
+
+@pytest.mark.slow
+def test_a_repair_that_ran_before_a_failure_of_django_does_not_stand_for_the_next(tmp_path):
+    subprocess.run([sys.executable, "-c", DJANGO_BUSY_LOOP, tmp_path / "app.db"], check=True)
+
+
 @pytest.mark.slow
 @pytest.mark.parametrize("program", [DJANGO, DJANGO_ASYNC], ids=["plain", "async"])
 def test_steps_and_handlers_outlive_a_dropped_connection_of_django(cluster, tmp_path, program):
