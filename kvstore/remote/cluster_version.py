@@ -17,6 +17,11 @@ async def allows(rest: Rest, feature: Feature) -> bool:
     return ClusterVersion(status.get("cluster_version", OLDEST)).allows(feature)
 
 
+async def version_in_routes(rest: Rest) -> ClusterVersion:
+    """Read from the routes, which any caller with a grant may read. Raises CommandFailed."""
+    return ClusterVersion((await rest.get("/v1/routes", documents.Routes)).get("cluster_version", OLDEST))
+
+
 async def needs_upgrade(rest: Rest, failed: CommandFailed, feature: Feature) -> bool:
     """False if the cluster version cannot be read, so that the caller keeps trying."""
     if not is_unavailable(failed):

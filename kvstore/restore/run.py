@@ -19,9 +19,10 @@ from kvstore.base import documents
 from kvstore.base.ids import LOCK_KEYSPACE
 from kvstore.base.limits import SCAN_KEYS_MAX
 from kvstore.base.policy_document import PolicyDocument
-from kvstore.base.versions import OLDEST, ClusterVersion, Feature
+from kvstore.base.versions import Feature
 from kvstore.client import Client
 from kvstore.operations import Item
+from kvstore.remote.cluster_version import version_in_routes
 from kvstore.remote.failure import CommandFailed
 from kvstore.remote.reporting import ShowProgress, counting, note
 from kvstore.remote.rest import Rest
@@ -150,7 +151,7 @@ class RestoreRun:
         manifest = self._source.manifest
         self.time_command = await restore_time_offset(self._rest, manifest, is_empty=self._is_empty)
         await prepare_keyspaces(self._rest, manifest, self._known)
-        version = ClusterVersion((await self._rest.get("/v1/routes", documents.Routes)).get("cluster_version", OLDEST))
+        version = await version_in_routes(self._rest)
         if self._source.selection.is_full and version.allows(Feature.ORIGINS):
             await self._origin.begin(is_resumed=self._is_resumed)
         marked = self._sinks if version.allows(Feature.LINEAGE) else []

@@ -23,7 +23,7 @@ from kvstore.base.errors import KVError
 from kvstore.base.ids import DEFAULT_KEYSPACE_NAME
 from kvstore.base.limits import ETCD_REQUEST_BYTES_DEFAULT, LONG_KEY_BYTES_MAX, MIB, RESTORE_RECORDS_MAX
 from kvstore.base.text import counted
-from kvstore.base.versions import OLDEST, ClusterVersion, Feature
+from kvstore.base.versions import Feature
 from kvstore.cli.progress import ProgressLine
 from kvstore.cli.records import readable
 from kvstore.cli.render import print_json, warn
@@ -36,6 +36,7 @@ from kvstore.operations import Item
 from kvstore.operations.imports import Action, ImportStep
 from kvstore.operations.leases import LEASE_PAGE_MAX
 from kvstore.remote import failure
+from kvstore.remote.cluster_version import version_in_routes
 from kvstore.remote.failure import CommandFailed
 from kvstore.remote.shard_routes import field_bytes
 from kvstore.restore.upload import Uploader
@@ -112,7 +113,7 @@ class Migration:
 
     async def _mark(self, *, restoring: bool) -> None:
         async with self._target.rest(seconds=PATIENCE_SECONDS) as rest:
-            version = ClusterVersion((await rest.get("/v1/routes", documents.Routes)).get("cluster_version", OLDEST))
+            version = await version_in_routes(rest)
         if version.allows(Feature.LINEAGE):
             await self._uploader.post(b"", (), final=("DISK_FULL",), method="PUT" if restoring else "DELETE")
 
