@@ -10,7 +10,7 @@ theme:
   font: false # nothing is loaded from another host
   icon:
     logo: material/database
-  features: [navigation.tabs, navigation.top, navigation.footer, toc.follow, content.code.copy, search.highlight]
+  features: [navigation.tabs, navigation.sections, navigation.top, navigation.footer, toc.follow, content.code.copy, search.highlight]
   palette:
     - media: "(prefers-color-scheme: light)"
       scheme: default
@@ -23,6 +23,7 @@ theme:
       accent: teal
       toggle: {icon: material/weather-sunny, name: Light}
 extra_css: [site.css]
+extra_javascript: [moved.js]
 extra: {generator: false}
 plugins: [search]
 markdown_extensions:
@@ -32,7 +33,7 @@ markdown_extensions:
   - pymdownx.highlight: {use_pygments: true}
   - pymdownx.superfences
 validation:
-  omitted_files: warn
+  omitted_files: info # the internals are outside the menu; tests/manual checks that every other page is in it
   absolute_links: warn
   unrecognized_links: warn
   anchors: warn
@@ -40,68 +41,121 @@ nav:
   - Start:
       - index.md
       - tutorial.md
+      - concepts.md
+      - comparison.md
       - installing.md
       - production.md
-  - Concepts:
-      - concepts.md
-      - keyspaces.md
-      - comparison.md
-      - glossary.md
-  - Building applications:
-      - client.md
-      - http.md
-      - other-languages.md
-      - etcd.md
-      - transactions.md
-      - watch.md
-      - leases.md
-      - recipes.md
-      - queues.md
-      - workflows.md
-      - workflows-schedules.md
-      - workflows-forks.md
-      - workflows-streams.md
-      - workflows-sql.md
-      - workflows-reference.md
-      - workers.md
-      - testing-applications.md
-  - Operating:
-      - operations.md
-      - kubernetes.md
-      - security.md
-      - verdict.md
-      - dashboard.md
-      - placement.md
-      - upgrades.md
-      - backup.md
-      - archive.md
-      - buckets.md
-      - rewind.md
-      - import-export.md
-      - etcd-migration.md
-      - alerts.md
+  - Build:
+      - Connect:
+          - client.md
+          - http.md
+          - other-languages.md
+          - etcd.md
+      - Use data:
+          - transactions.md
+          - watch.md
+          - leases.md
+      - Coordinate work:
+          - recipes.md
+          - queues.md
+      - Run workflows:
+          - workflows.md
+          - workflows-schedules.md
+          - workflows-forks.md
+          - workflows-streams.md
+          - workflows-sql.md
+          - workers.md
+      - Test:
+          - testing-applications.md
+  - Operate:
+      - Deploy:
+          - hosts.md
+          - adoption.md
+          - kubernetes.md
+          - operations.md
+          - cluster-changes.md
+          - upgrades.md
+      - Watch:
+          - monitoring.md
+          - dashboard.md
+          - placement.md
+          - disk-damage.md
+      - Serve tenants:
+          - keyspaces.md
+          - security.md
+      - Protect data:
+          - backup.md
+          - archive.md
+          - buckets.md
+          - standby.md
+          - rewind.md
+      - Move data:
+          - import-export.md
+          - etcd-migration.md
+  - Runbooks:
       - failures.md
-      - disk-damage.md
-      - consistency-check.md
-      - disk-snapshots.md
-      - recovery.md
-      - standby.md
+      - alerts.md
+      - Nodes:
+          - runbooks/node-down.md
+          - runbooks/node-restarted.md
+          - runbooks/node-unhealthy.md
+          - runbooks/copied-node.md
+          - runbooks/wrong-clocks.md
+      - Shards:
+          - runbooks/no-leader.md
+          - runbooks/leader-changes.md
+          - runbooks/missing-replicas.md
+          - runbooks/stopped-replica.md
+          - runbooks/replicas-differ.md
+      - Disks:
+          - runbooks/slow-disk.md
+          - runbooks/full-disk.md
+          - runbooks/failing-disk.md
+          - runbooks/unrepaired-damage.md
+          - runbooks/overdue-scrub.md
+          - runbooks/lost-directory.md
+          - runbooks/lost-volume.md
+      - Load:
+          - runbooks/slow-requests.md
+          - runbooks/overload.md
+          - runbooks/large-key-group.md
+      - Workflows:
+          - runbooks/failing-runs.md
+          - runbooks/workers-behind.md
+      - Security:
+          - runbooks/expiring-certificate.md
+          - runbooks/leaked-secret.md
+      - Archives and sites:
+          - runbooks/archive-behind.md
+          - runbooks/archive-replaced.md
+          - runbooks/archive-shared.md
+          - runbooks/standby-behind.md
+          - runbooks/site-closed.md
+      - Disasters:
+          - runbooks/deleted-keys.md
+          - runbooks/lost-majority.md
+          - runbooks/lost-cluster.md
+          - runbooks/lost-site.md
+          - runbooks/disk-snapshots.md
   - Reference:
-      - limits.md
-      - configuration.md
-      - commands.md
-      - client-reference.md
-      - http-reference.md
-      - metrics.md
-      - protocol.md
-      - benchmarks.md
-      - changes.md
-      - Internals:
-          - architecture.md
-          - state.md
-          - storage.md
-          - backup-format.md
-          - peers.md
-          - gossip.md
+      - Applications:
+          - limits.md
+          - client-reference.md
+          - http-reference.md
+          - workflows-reference.md
+          - etcd-reference.md
+          - scripting.md
+      - Clusters:
+          - configuration.md
+          - commands.md
+          - health.md
+          - node-reference.md
+          - damage-reference.md
+          - backup-reference.md
+          - recovery.md
+          - metrics.md
+      - The product:
+          - benchmarks.md
           - fault-testing.md
-          - contributing.md
+          - glossary.md
+          - changes.md

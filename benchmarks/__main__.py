@@ -42,7 +42,7 @@ def make_parser() -> argparse.ArgumentParser:
     size.add_argument("--quick", dest="scale", action="store_const", const="quick", help="one round, less data")
     size.add_argument("--smoke", dest="scale", action="store_const", const="smoke", help="only check the benchmark")
     parser.add_argument("--folder", type=Path, help="data directory, on a real disk [default: a temporary one]")
-    parser.add_argument("--publish", action="store_true", help="update docs/benchmarks.md and benchmarks/published/")
+    parser.add_argument("--publish", action="store_true", help="update benchmarks/published/ and the pages of results")
     parser.add_argument("--into", type=Path, default=ROOT, metavar="DIR", help="publish into a copy in this directory")
     parser.add_argument("--against", metavar="COMMIT", help="the commit or checkout that regression compares with")
     parser.add_argument("--temporal", type=program, help="the Temporal CLI; adds Temporal to workflows")
@@ -70,8 +70,9 @@ def refusal(options: argparse.Namespace) -> str | None:
         return None
     if options.against:
         return "the subject regression is not published"
-    if unmarked := [name for name in options.subjects if name not in report.sections(report.page_in(options.into))]:
-        return f"{report.PAGE} needs the markers <!-- begin {unmarked[0]} --> and <!-- end {unmarked[0]} -->"
+    if unmarked := [name for name in options.subjects if report.page_of(name, options.into) is None]:
+        pages = " or ".join(map(str, report.PAGES))
+        return f"{pages} needs the markers <!-- begin {unmarked[0]} --> and <!-- end {unmarked[0]} -->"
     if options.scale != "full" and options.into.resolve() == ROOT:
         return "only full runs are published: pass --into DIR to try it on a copy"
     if any(SUBJECTS[name].uses_etcd for name in options.subjects) and not etcd.is_current(etcd.version()):

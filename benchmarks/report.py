@@ -1,4 +1,4 @@
-"""Tables, stored results and the generated parts of docs/benchmarks.md.
+"""Tables, stored results and the generated parts of the pages of results.
 
 Invariant: the text between a subject's markers is a function of its stored result.
 """
@@ -21,7 +21,8 @@ from benchmarks.load import Sample
 from benchmarks.run import ROOT
 from kvstore import __version__
 
-PAGE, PUBLISHED = Path("docs/benchmarks.md"), Path("benchmarks/published")
+PAGES = (Path("docs/benchmarks.md"), Path("benchmarks/README.md"))  # for users, and for contributors
+PUBLISHED = Path("benchmarks/published")
 MISSING = "–"
 _SECTION = re.compile(r"(<!-- begin ([a-z-]+) -->\n).*?(<!-- end \2 -->)", re.DOTALL)
 
@@ -156,17 +157,22 @@ def render(page: str, root: Path) -> str:
     return _SECTION.sub(section, page)
 
 
-def page_in(root: Path) -> str:
+def text_of(page: Path, root: Path) -> str:
     """The page under `root`, which starts as a copy of this checkout's."""
-    return ((root if (root / PAGE).exists() else ROOT) / PAGE).read_text()
+    return ((root if (root / page).exists() else ROOT) / page).read_text()
+
+
+def page_of(name: str, root: Path) -> Path | None:
+    """The page that has the subject's markers."""
+    return next((page for page in PAGES if name in sections(text_of(page, root))), None)
 
 
 def publish(name: str, result: Result, root: Path) -> None:
-    """Store the result under `root` and update the page there."""
-    page = page_in(root)
-    if name not in sections(page):
-        raise ValueError(f"{PAGE} has no markers for {name}")
-    for folder in (PUBLISHED, PAGE.parent):
+    """Store the result under `root` and update its page there."""
+    page = page_of(name, root)
+    if page is None:
+        raise ValueError(f"no page has markers for {name}")
+    for folder in (PUBLISHED, page.parent):
         (root / folder).mkdir(parents=True, exist_ok=True)
     (root / PUBLISHED / f"{name}.json").write_bytes(msgspec.json.format(msgspec.json.encode(result)) + b"\n")
-    (root / PAGE).write_text(render(page, root))
+    (root / page).write_text(render(text_of(page, root), root))

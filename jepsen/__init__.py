@@ -1,4 +1,4 @@
-"""Fault injection and consistency checking for kvstore. See docs/fault-testing.md for usage.
+"""Fault injection and consistency checking for kvstore. See jepsen/README.md for usage.
 
     checker/    histories, models, consistency checks and the HTML report (its assets are in page/); start here
     workloads/  client operations and how to check them

@@ -1,4 +1,4 @@
-"""Enforces the import rule of docs/architecture.md: a module imports only its own package or an earlier layer.
+"""The import rule of docs/internals/architecture.md: a module imports only its own package or an earlier layer.
 
 Imports, including those inside functions, are read from the source with ast.
 """

@@ -1,4 +1,4 @@
-"""What the runner can measure, in the order of docs/benchmarks.md. Each subject starts its own clusters."""
+"""What the runner can measure, in the order of each page of results. Each subject starts its own clusters."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-# Alert rules for kvstore. Each `runbook` annotation names a section of docs/alerts.md.
+# Alert rules for kvstore. Each `runbook` annotation names a page of the manual.
 # See docs/alerts.md to turn them into links to your copy of the manual.
 # Severity: page = users are affected, or will be after one more failure; warn = investigate today.
 groups:
@@ -11,7 +11,7 @@ groups:
         annotations:
           summary: "{{ $value }} member(s) of the cluster are down"
           description: "The other nodes cannot reach them. Shards that still have a quorum remain available, but another failure may stop writes."
-          runbook: docs/alerts.md#kvstorenodedown
+          runbook: docs/runbooks/node-down.md
 
       - alert: KvstoreNodeNotScraped
         expr: up{job="kvstore"} == 0
@@ -20,7 +20,7 @@ groups:
         annotations:
           summary: "Prometheus can't reach {{ $labels.instance }}"
           description: "Scraping /metrics fails. The process is down, its event loop is blocked, or the network is partitioned."
-          runbook: docs/alerts.md#kvstorenodenotscraped
+          runbook: docs/runbooks/node-down.md
 
       - alert: KvstoreNodeUnhealthy
         # Full and damaged disks have alerts of their own. A fault that comes and goes still counts as lasting.
@@ -30,7 +30,7 @@ groups:
         annotations:
           summary: "{{ $labels.instance }} is unhealthy: {{ $labels.reason }}"
           description: "It passes its leaderships to healthier nodes, and the cluster may not survive another failure. kvctl doctor gives the details."
-          runbook: docs/alerts.md#kvstorenodeunhealthy
+          runbook: docs/runbooks/node-unhealthy.md
 
       - alert: KvstoreNoLeader
         expr: kvstore_shards{kind="leaderless"} > 0
@@ -39,7 +39,7 @@ groups:
         annotations:
           summary: "{{ $labels.instance }} sees no leader for {{ $value }} shard(s)"
           description: "Elections take about two seconds, so quorum is lost or this node is partitioned. It cannot serve writes or linearizable reads for these shards."
-          runbook: docs/alerts.md#kvstorenoleader
+          runbook: docs/runbooks/no-leader.md
 
       - alert: KvstoreLeaderChanges
         expr: >-
@@ -50,7 +50,7 @@ groups:
         annotations:
           summary: "{{ $value | humanize }} leader changes per shard in 15 minutes"
           description: "Each change briefly pauses the shard's writes. Check for network problems, event loop or disk stalls, and restarting nodes."
-          runbook: docs/alerts.md#kvstoreleaderchanges
+          runbook: docs/runbooks/leader-changes.md
 
       - alert: KvstoreReplicaStopped
         expr: kvstore_raft_groups{role="failed"} > 0
@@ -59,7 +59,7 @@ groups:
         annotations:
           summary: "{{ $value }} replica(s) on {{ $labels.instance }} were stopped"
           description: "Applying an entry failed, or damaged data awaits its repair. The shard continues if a majority of its replicas runs."
-          runbook: docs/alerts.md#kvstorereplicastopped
+          runbook: docs/runbooks/stopped-replica.md
 
       - alert: KvstoreReplicasInconsistent
         expr: max by (job) (kvstore_inconsistent_shards) > 0
@@ -68,7 +68,7 @@ groups:
         annotations:
           summary: "Replicas of a shard hold different data"
           description: "A consistency check failed and none has passed for 10 minutes. Reads may return wrong results."
-          runbook: docs/alerts.md#kvstorereplicasinconsistent
+          runbook: docs/runbooks/replicas-differ.md
 
       - alert: KvstoreReplicaRebuilt
         expr: increase(kvstore_consistency_rebuilds_total[1h]) > 0
@@ -77,7 +77,7 @@ groups:
         annotations:
           summary: "A replica on {{ $labels.instance }} differed from the majority"
           description: "It is rebuilt automatically. Find the cause: it may have served wrong results."
-          runbook: docs/alerts.md#kvstorereplicarebuilt
+          runbook: docs/runbooks/replicas-differ.md
 
       - alert: KvstoreDiskDamaged
         # Summed, so that the time keeps counting while the repair moves from one state to the next.
@@ -87,7 +87,7 @@ groups:
         annotations:
           summary: "{{ $labels.file }} on {{ $labels.instance }} has damage that is not repaired"
           description: "The repair is slow, or has no intact majority to copy from. kvctl doctor names the shard and the state of the repair."
-          runbook: docs/alerts.md#kvstorediskdamaged
+          runbook: docs/runbooks/unrepaired-damage.md
 
       - alert: KvstoreDiskDamageRepaired
         expr: kvstore_disk_findings{repair!~"waiting|checking|rebuilding|no_copy"} > 0
@@ -96,7 +96,7 @@ groups:
         annotations:
           summary: "Damage to {{ $labels.file }} on {{ $labels.instance }} was repaired ({{ $labels.repair }})"
           description: "The disk may be failing and should be replaced. This alert ends three days after the repair."
-          runbook: docs/alerts.md#kvstorediskdamagerepaired
+          runbook: docs/runbooks/failing-disk.md
 
       - alert: KvstoreScrubOverdue
         expr: kvstore_scrub_age_seconds > (kvstore_scrub_age_limit_seconds > 0)
@@ -105,7 +105,7 @@ groups:
         annotations:
           summary: "{{ $labels.instance }} has not finished a scrub for {{ $value | humanizeDuration }}"
           description: "Damage to data that nobody reads stays unnoticed, and a second replica may be damaged meanwhile."
-          runbook: docs/alerts.md#kvstorescruboverdue
+          runbook: docs/runbooks/overdue-scrub.md
 
       - alert: KvstoreUnderReplicated
         expr: max by (job) (kvstore_placement_shards{kind="under_replicated"}) > 0
@@ -114,7 +114,7 @@ groups:
         annotations:
           summary: "{{ $value }} shard(s) have been under-replicated for 10 minutes"
           description: "By default, replicas are replaced after their node has been down for five minutes. This requires a live node that does not already hold the shard."
-          runbook: docs/alerts.md#kvstoreunderreplicated
+          runbook: docs/runbooks/missing-replicas.md
 
       - alert: KvstoreFsyncSlow
         expr: >-
@@ -125,7 +125,7 @@ groups:
         annotations:
           summary: "Log fsync on {{ $labels.instance }} takes {{ $value | humanizeDuration }} (p99 or oldest pending write)"
           description: "Every write waits for an fsync on a majority of its shard's replicas."
-          runbook: docs/alerts.md#kvstorefsyncslow
+          runbook: docs/runbooks/slow-disk.md
 
       - alert: KvstoreDiskNearlyFull
         expr: >-
@@ -136,7 +136,7 @@ groups:
         annotations:
           summary: "{{ $labels.instance }} has {{ $value | humanize1024 }}B of free disk space"
           description: "Below --min-free-bytes (1 GiB by default), the node rejects writes and transfers its leaderships."
-          runbook: docs/alerts.md#kvstoredisknearlyfull
+          runbook: docs/runbooks/full-disk.md
 
       - alert: KvstoreDiskFull
         expr: kvstore_disk_full == 1
@@ -145,7 +145,7 @@ groups:
         annotations:
           summary: "{{ $labels.instance }} is rejecting writes: its disk is full"
           description: "If all replicas of a shard are on full disks, its writes fail with DISK_FULL. Deletes still work."
-          runbook: docs/alerts.md#kvstorediskfull
+          runbook: docs/runbooks/full-disk.md
 
       - alert: KvstoreApplyLag
         expr: kvstore_raft_apply_lag_entries{kind="max"} > 1000
@@ -154,7 +154,7 @@ groups:
         annotations:
           summary: "A replica on {{ $labels.instance }} is {{ $value }} committed entries behind"
           description: "It is slow to apply entries. Its stale reads lag, and it must catch up before it can serve as leader."
-          runbook: docs/alerts.md#kvstoreapplylag
+          runbook: docs/runbooks/slow-requests.md
 
       - alert: KvstoreLoopStall
         expr: >-
@@ -165,7 +165,7 @@ groups:
         annotations:
           summary: "The event loop on {{ $labels.instance }} stalled for over 0.25 s, {{ $value | humanize }} times in 5 minutes"
           description: "The node serves nothing during a stall. After one second, followers start elections."
-          runbook: docs/alerts.md#kvstoreloopstall
+          runbook: docs/runbooks/slow-requests.md
 
       - alert: KvstoreClockOff
         expr: abs(kvstore_clock_seconds - timestamp(kvstore_clock_seconds)) > 1
@@ -174,7 +174,7 @@ groups:
         annotations:
           summary: "The clock on {{ $labels.instance }} differs from Prometheus by {{ $value | humanizeDuration }}"
           description: "Consistency is not affected. Beyond 5 s of skew, new sessions may be rejected until shard timestamps catch up."
-          runbook: docs/alerts.md#kvstoreclockoff
+          runbook: docs/runbooks/wrong-clocks.md
 
       - alert: KvstoreTimeOff
         expr: max by (job, direction) (kvstore_time_offset_seconds) > 5
@@ -183,7 +183,7 @@ groups:
         annotations:
           summary: "The store's time and the nodes' clocks differ: it is {{ $value | humanizeDuration }} {{ $labels.direction }}"
           description: "Most clocks are or were wrong. Reads by time are wrong. Check the clocks before you restart a node."
-          runbook: docs/alerts.md#kvstoretimeoff
+          runbook: docs/runbooks/wrong-clocks.md
 
       - alert: KvstoreCertificateExpiring
         expr: kvstore_tls_expiry_seconds < 1209600
@@ -192,7 +192,7 @@ groups:
         annotations:
           summary: "The {{ $labels.kind }} certificate of {{ $labels.instance }} expires in {{ $value | humanizeDuration }}"
           description: "Once it expires, clients and peers cannot connect to the node."
-          runbook: docs/alerts.md#kvstorecertificateexpiring
+          runbook: docs/runbooks/expiring-certificate.md
 
       - alert: KvstoreOverloaded
         expr: sum by (job, instance) (rate(kvstore_raft_proposals_dropped_total[5m])) > 0
@@ -201,7 +201,7 @@ groups:
         annotations:
           summary: "{{ $labels.instance }} is rejecting {{ $value | humanize }} commands per second with OVERLOADED"
           description: "The write rate exceeds the capacity of its disk, peers or event loop."
-          runbook: docs/alerts.md#kvstoreoverloaded
+          runbook: docs/runbooks/overload.md
 
       - alert: KvstoreHeavyKeyspace
         expr: >-
@@ -215,7 +215,7 @@ groups:
         annotations:
           summary: "Work is being shed, and the heaviest keyspace is {{ $labels.keyspace }}, at a cost of {{ $value | humanize }} per second"
           description: "Callers must wait and retry. Work that a keyspace's own rate limit refuses does not raise this alert."
-          runbook: docs/alerts.md#kvstoreheavykeyspace
+          runbook: docs/runbooks/overload.md
 
       - alert: KvstoreKeyGroupLarge
         expr: max by (job) (kvstore_key_group_bytes{kind="largest"}) > 0
@@ -224,7 +224,7 @@ groups:
         annotations:
           summary: "A key group holds {{ $value | humanize1024 }}B, and can't be split"
           description: "Keys in a group, such as {order-17}/..., always share a shard. If the group keeps growing, that shard will become too large to serve or move."
-          runbook: docs/alerts.md#kvstorekeygrouplarge
+          runbook: docs/runbooks/large-key-group.md
 
       - alert: KvstoreSlowRequests
         expr: sum by (job, instance) (rate(kvstore_slow_requests_total[5m])) > 1
@@ -233,7 +233,7 @@ groups:
         annotations:
           summary: "{{ $value | humanize }} slow requests per second on {{ $labels.instance }}"
           description: "The node's log shows where they spent their time."
-          runbook: docs/alerts.md#kvstoreslowrequests
+          runbook: docs/runbooks/slow-requests.md
 
       # min: a node that is cut off from the meta group misses the follower's reports.
       - alert: KvstoreArchiveBehind
@@ -245,7 +245,7 @@ groups:
         annotations:
           summary: "The archive of keyspace {{ $labels.keyspace }} is {{ $value | humanizeDuration }} behind"
           description: "Newer writes cannot be restored. The follower has stopped, or cannot reach its storage or a shard."
-          runbook: docs/alerts.md#kvstorearchivebehind
+          runbook: docs/runbooks/archive-behind.md
 
       - alert: KvstoreArchiveReplaced
         expr: max by (job) (kvstore_archives_replaced) > 0
@@ -254,7 +254,7 @@ groups:
         annotations:
           summary: "A follower has begun another archive, without the earlier cuts"
           description: "Its volume is not mounted, its files were deleted, or a restored copy has taken the archive over."
-          runbook: docs/alerts.md#kvstorearchivereplaced
+          runbook: docs/runbooks/archive-replaced.md
 
       - alert: KvstoreArchiveShared
         expr: max by (job) (kvstore_archives_shared) > 0
@@ -263,7 +263,7 @@ groups:
         annotations:
           summary: "Another cluster is writing to this cluster's archive"
           description: "An old site may have returned after a failover, and be taking writes."
-          runbook: docs/alerts.md#kvstorearchiveshared
+          runbook: docs/runbooks/archive-shared.md
 
       - alert: KvstoreStandbyBehind
         expr: >-
@@ -274,7 +274,7 @@ groups:
         annotations:
           summary: "The standby is {{ $value | humanizeDuration }} behind in keyspace {{ $labels.keyspace }}"
           description: "Its applier has stopped or is failing, or the active site stores no cuts."
-          runbook: docs/alerts.md#kvstorestandbybehind
+          runbook: docs/runbooks/standby-behind.md
 
       - alert: KvstoreSiteClosed
         expr: max by (job, role) (kvstore_site_role{role=~"fenced|promoting"}) > 0
@@ -283,7 +283,7 @@ groups:
         annotations:
           summary: "The cluster is {{ $labels.role }}, and refuses clients"
           description: "Another cluster was promoted in its place, or a demotion or promotion has not finished."
-          runbook: docs/alerts.md#kvstoresiteclosed
+          runbook: docs/runbooks/site-closed.md
 
   # Every node of a host reports the same values.
   - name: kvstore-hosts
@@ -295,7 +295,7 @@ groups:
         annotations:
           summary: "The supervisor restarted {{ $labels.child }} ({{ $labels.reason }})"
           description: "The node hung, exited or refused to start within the last 15 minutes. The host's log has the cause."
-          runbook: docs/alerts.md#kvstorenoderestarted
+          runbook: docs/runbooks/node-restarted.md
 
   # These need a scrape job for `kvstore worker --metrics-listen`, under any name but `kvstore`.
   - name: kvstore-workers
@@ -313,7 +313,7 @@ groups:
         annotations:
           summary: "Runs of {{ $labels.workflow }} were paused"
           description: "They do not continue until they are retried. The alert ends after 15 minutes even if they are still paused."
-          runbook: docs/alerts.md#workers
+          runbook: docs/runbooks/failing-runs.md
 
       - alert: KvstoreRunsFailing
         expr: >-
@@ -324,7 +324,7 @@ groups:
         annotations:
           summary: "{{ $value | humanizePercentage }} of the runs of {{ $labels.workflow }} fail"
           description: "The workers' logs have each run's exception."
-          runbook: docs/alerts.md#workers
+          runbook: docs/runbooks/failing-runs.md
 
       # A worker has this series for each workflow that it serves.
       - alert: KvstoreWorkflowUnserved
@@ -338,7 +338,7 @@ groups:
         annotations:
           summary: "No worker serves {{ $labels.workflow }} any more"
           description: "Its runs stay pending. The alert ends after six hours, or when a worker returns."
-          runbook: docs/alerts.md#workers
+          runbook: docs/runbooks/workers-behind.md
 
       - alert: KvstoreWorkflowStuck
         expr: >-
@@ -352,7 +352,7 @@ groups:
         annotations:
           summary: "Code of {{ $labels.workflow }} blocked a worker's event loop"
           description: "The worker's other runs wait meanwhile. Its log names the run."
-          runbook: docs/alerts.md#workers
+          runbook: docs/runbooks/failing-runs.md
 
       - alert: KvstoreWorkersSaturated
         expr: >-
@@ -364,7 +364,7 @@ groups:
         annotations:
           summary: "Runs or steps are waiting for a free worker"
           description: "Every slot is in use, steps wait for a thread, or most runs are claimed over 30 seconds late."
-          runbook: docs/alerts.md#workers
+          runbook: docs/runbooks/workers-behind.md
 
       - alert: KvstoreWorkerLeaseLost
         expr: increase(kvstore_worker_leases_lost_total[15m]) > 0
@@ -373,7 +373,7 @@ groups:
         annotations:
           summary: "Worker {{ $labels.instance }} lost its lease"
           description: "It abandoned its runs, so their steps in progress run again."
-          runbook: docs/alerts.md#workers
+          runbook: docs/runbooks/workers-behind.md
 
       - alert: KvstoreWorkerErrors
         expr: rate(kvstore_worker_errors_total[5m]) > 0
@@ -382,7 +382,7 @@ groups:
         annotations:
           summary: "Worker {{ $labels.instance }} keeps failing to use the store"
           description: "Its claims, watches or deletions fail. Its log has the reason."
-          runbook: docs/alerts.md#workers
+          runbook: docs/runbooks/workers-behind.md
 
       - alert: KvstoreThreadsAbandoned
         expr: kvstore_worker_abandoned_threads > 0
@@ -391,4 +391,4 @@ groups:
         annotations:
           summary: "{{ $value }} thread(s) of {{ $labels.instance }} are still in steps that timed out or were cancelled"
           description: "They may still have effects, and only a restart of the worker ends them."
-          runbook: docs/alerts.md#workers
+          runbook: docs/runbooks/workers-behind.md

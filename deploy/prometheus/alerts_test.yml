@@ -51,7 +51,7 @@ tests:
             exp_annotations:
               summary: "n1 is unhealthy: slow_flush"
               description: "It passes its leaderships to healthier nodes, and the cluster may not survive another failure. kvctl doctor gives the details."
-              runbook: docs/alerts.md#kvstorenodeunhealthy
+              runbook: docs/runbooks/node-unhealthy.md
 
   - name: a node is down
     interval: 10s
@@ -68,7 +68,7 @@ tests:
             exp_annotations:
               summary: "1 member(s) of the cluster are down"
               description: "The other nodes cannot reach them. Shards that still have a quorum remain available, but another failure may stop writes."
-              runbook: docs/alerts.md#kvstorenodedown
+              runbook: docs/runbooks/node-down.md
       - alertname: KvstoreNodeNotScraped
         eval_time: 150s
         exp_alerts:
@@ -76,7 +76,7 @@ tests:
             exp_annotations:
               summary: "Prometheus can't reach n3"
               description: "Scraping /metrics fails. The process is down, its event loop is blocked, or the network is partitioned."
-              runbook: docs/alerts.md#kvstorenodenotscraped
+              runbook: docs/runbooks/node-down.md
 
   - name: no leader
     interval: 10s
@@ -152,7 +152,7 @@ tests:
             exp_annotations:
               summary: "Damage to log/data.mdb on n1 was repaired (rebuilt)"
               description: "The disk may be failing and should be replaced. This alert ends three days after the repair."
-              runbook: docs/alerts.md#kvstorediskdamagerepaired
+              runbook: docs/runbooks/failing-disk.md
       - {alertname: KvstoreDiskDamageRepaired, eval_time: 15m, exp_alerts: []}
 
   - name: a scrub that is stuck on n1, turned off on n2, and catches up after downtime on n3
@@ -311,7 +311,7 @@ tests:
             exp_annotations:
               summary: "A key group holds 80MiB, and can't be split"
               description: "Keys in a group, such as {order-17}/..., always share a shard. If the group keeps growing, that shard will become too large to serve or move."
-              runbook: docs/alerts.md#kvstorekeygrouplarge
+              runbook: docs/runbooks/large-key-group.md
 
   - name: a repaired inconsistency warns, and a lasting one pages
     interval: 1m

@@ -105,7 +105,9 @@ class ReplacementAdmin:
                 self._duplicates.note(former, member.address)
         version = self._environment.cluster_version
         if not version.allows(Feature.SELF_REPLACEMENT):
-            by_hand = "if the others cannot be restarted without it, replace it by hand (docs/operations.md)"
+            by_hand = (
+                "if the others cannot be restarted without it, replace it by hand (docs/runbooks/lost-directory.md)"
+            )
             return Verdict(obstacle=f"{version.refusal(Feature.SELF_REPLACEMENT)}; {by_hand}")
         call = calls.replace_member(cluster=cluster, former=former, member=member, dry_run=dry_run)
         verdict = await self._node.at_leader(META_SHARD, call)

@@ -267,7 +267,7 @@ _DATA = (
           "Remove the mark of an unfinished restore.",
           _ok("RestoreMark"), _WRITE, "keyspace timeout"),
     Route("GET /v1/stream", Need.IDENTITY, lambda api: api.streams.handle, "stream",
-          "Open a client stream: MessagePack frames over a WebSocket. See docs/protocol.md.",
+          "Open a client stream: MessagePack frames over a WebSocket. See docs/internals/protocol.md.",
           {"101": {"description": "Upgraded to a WebSocket."}}, (Code.INVALID,), streaming=True),
 )
 
@@ -488,7 +488,7 @@ _NODE = (
           "Get this node's status.",
           _ok("Status", "The status."), _RELAY, "ofMember"),
     Route("GET /v1/verdict", Need.MONITOR, lambda api: api.events.verdict.handle, "verdict",
-          "Get the cluster's verdict, from the records of all members. See docs/verdict.md.",
+          "Get the cluster's verdict, from the records of all members. See docs/health.md.",
           _ok("Verdict", "The verdict, whatever its state."), _LIST),
     Route("GET /v1/limits", Need.IDENTITY, lambda api: api.admin.limits, "limits",
           "Get request limits.",

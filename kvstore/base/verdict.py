@@ -1,4 +1,4 @@
-"""The cluster's one verdict, as a pure function of the nodes' records. docs/verdict.md defines it.
+"""The cluster's one verdict, as a pure function of the nodes' records. docs/health.md defines it.
 
 Nodes call it for the dashboard and GET /v1/verdict, and kvctl calls it with the records that it has fetched.
 

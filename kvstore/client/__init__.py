@@ -9,7 +9,7 @@ under their classes' modules. The subpackages are internal:
     blocking   the thread and sockets of `SyncClient`
 
 Read first: client (public API), then dispatch.
-See docs/client.md for usage and docs/protocol.md for the wire format.
+See docs/client.md for usage and docs/internals/protocol.md for the wire format.
 
 Invariant: this package imports only kvstore.base, kvstore.operations and kvstore.wire from the rest of the store.
 Invariant: an operation costs one future and one `Pending`, never a task or a timer.

@@ -4,7 +4,7 @@ Gossip is only a hint: no guarantee of the store depends on it. Updates about a 
 so the newest wins in any delivery order.
 
 Read first: member (records and their order), swim (the protocol core), hint and leader_hints (shard leadership), driver
-(UDP, push-pull and timers). See docs/gossip.md.
+(UDP, push-pull and timers). See docs/internals/gossip.md.
 
 Invariant: all modules except driver, endpoint, resolver and push_pull are pure: time and randomness are arguments.
 """

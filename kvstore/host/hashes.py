@@ -1,4 +1,4 @@
-"""The hash jobs of all replicas on a node: this node's part in consistency checks (docs/consistency-check.md).
+"""The hash jobs of all replicas on a node: this node's part in consistency checks (docs/disk-damage.md).
 
 A shard's leader starts a job, polls it and finishes it. Hashing advances only during a poll, and a job that is no
 longer polled expires, so a failed leader leaves no work and no open transaction behind.

@@ -1,4 +1,4 @@
-"""Decides when idle groups hibernate and when they wake. See docs/architecture.md and raft/hibernation.py.
+"""Decides when idle groups hibernate and when they wake. See docs/internals/architecture.md and raft/hibernation.py.
 
 Hibernating replicas are not ticked. The host checks each peer node once per tick (liveness.py), and scans its replicas
 only when a node's status changes:

@@ -1,4 +1,4 @@
-"""The operations of a two-phase commit, and their results. Only nodes may send them. See docs/state.md.
+"""The operations of a two-phase commit, and their results. Only nodes may send them. See docs/internals/state.md.
 
 The coordinator sends Prepare to every shard, the anchor included, then Decide to the anchor, then Resolve to the other
 shards, and finally Forget. Each is routed by its `key` and may be repeated. Only Decide and Recall use a session, which

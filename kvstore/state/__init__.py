@@ -2,7 +2,7 @@
 
 Read first: shard (the replica's interface), dispatch and apply (mutations), reader (reads), exactly_once and sessions
 (retries), conditional, locks and participant (transactions), recorder (history), command and shard_meta (encodings),
-split, merge, stamp (entry timestamps), lost_records (damage in a shard's only copy). See docs/state.md.
+split, merge, stamp (entry timestamps), lost_records (damage in a shard's only copy). See docs/internals/state.md.
 
 Invariant: the state depends only on the log, never on clocks, randomness, node settings or hash order. Replicas at the
            same index hold the same bytes, regardless of restarts, flushes and snapshots. The one further input is the

@@ -75,7 +75,7 @@ class ExactlyOnce:
         ]
 
     def apply(self, decoded: DecodedWrite, alias_checked: bool = False) -> list[Result]:
-        """Apply a write with a session. The guarantee depends on the order of the checks; see docs/state.md."""
+        """Apply a write with a session. The guarantee depends on the order of the checks (docs/internals/state.md)."""
         write, executor, sessions = decoded.write, self._executor, self._sessions
         fingerprint = b""
         if type(write) is FingerprintedWrite or type(write) is OwnedWrite:

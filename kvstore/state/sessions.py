@@ -12,7 +12,7 @@ Invariant: sessions are copy-on-write (`_own`), so splits and merges share them 
 Invariant: a session is indexed at or before the time slice of its oldest result (or `newest`, if it has none). This
            lower bound is corrected lazily and is not replicated.
 
-Source: Raft thesis, 6.3. See docs/state.md.
+Source: Raft thesis, 6.3. See docs/internals/state.md.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""Frames of the client stream, specified in docs/protocol.md.
+"""Frames of the client stream, specified in docs/internals/protocol.md.
 
 A WebSocket message is a MessagePack array of frames, and a frame is an array that starts with its tag. Requests are
 pipelined. Replies arrive in any order and carry the request's `id`.

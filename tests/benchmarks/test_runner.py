@@ -12,14 +12,18 @@ from benchmarks.load import Sample
 from benchmarks.run import ROOT, Run
 from benchmarks.subjects import SUBJECTS
 
-PAGE = (ROOT / report.PAGE).read_text()
+PAGES = [(ROOT / page).read_text() for page in report.PAGES]
 
 
-def test_the_page_equals_the_stored_results():
-    assert report.render(PAGE, ROOT) == PAGE
-    sections = report.sections(PAGE)
-    assert sections == [name for name in SUBJECTS if name in sections]
-    assert {path.stem for path in (ROOT / report.PUBLISHED).glob("*.json")} <= set(sections)
+def test_the_pages_equal_the_stored_results():
+    shown = []
+    for page in PAGES:
+        assert report.render(page, ROOT) == page
+        sections = report.sections(page)
+        assert sections == [name for name in SUBJECTS if name in sections]
+        shown += sections
+    assert len(shown) == len(set(shown))
+    assert {path.stem for path in (ROOT / report.PUBLISHED).glob("*.json")} <= set(shown)
 
 
 def test_a_row_has_both_sides_medians_and_the_median_of_the_rounds_ratios():
@@ -36,14 +40,14 @@ def test_a_row_has_both_sides_medians_and_the_median_of_the_rounds_ratios():
 
 def test_a_subject_without_markers_is_refused_before_it_runs(tmp_path, capsys):
     (tmp_path / "docs").mkdir()
-    (tmp_path / report.PAGE).write_text("# Benchmarks\n")
+    (tmp_path / report.PAGES[0]).write_text("# Benchmarks\n")
     with pytest.raises(SystemExit):
         main(["backup", "--smoke", "--publish", "--into", str(tmp_path)])
     assert "needs the markers <!-- begin backup -->" in capsys.readouterr().err
 
 
 def test_the_page_states_the_quota_that_etcd_gets(tmp_path):
-    assert "an 8 GiB quota" in PAGE
+    assert "an 8 GiB quota" in "".join(PAGES)
     assert f"--quota-backend-bytes={8 * 2**30}" in etcd.Etcd(tmp_path).command(0)
 
 
@@ -60,7 +64,7 @@ def test_a_failed_subject_publishes_nothing_and_does_not_stop_the_others(error, 
     assert main(["scale", "--smoke", "backup", "--publish", "--into", str(tmp_path)]) == 1
     assert "Failed: scale\n" in capsys.readouterr().err
     assert [path.name for path in (tmp_path / report.PUBLISHED).iterdir()] == ["backup.json"]
-    page = (tmp_path / report.PAGE).read_text()
+    page = (tmp_path / report.PAGES[0]).read_text()
     assert "<!-- begin backup -->\n\n| Load | Puts/s |\n|---|---:|\n| Small | 12,345 |\n" in page
     assert report.render(page, tmp_path) == page
     assert report.render(page.replace("12,345", "99,999"), tmp_path) == page

@@ -85,7 +85,7 @@ def test_two_damaged_replicas_stop_their_shard():
     assert checks(found) == [("damaged_quorum", BAD), ("damage", BAD), ("damage", BAD)]
     finding = only("damaged_quorum", found)
     assert finding.what == "shard 2 can't be read or written: damaged on n1, n2"
-    assert "restart n1, n2" in finding.next[0] and "docs/recovery.md" in finding.next[-1]
+    assert "restart n1, n2" in finding.next[0] and "docs/runbooks/lost-majority.md" in finding.next[-1]
     found.statuses = {"n3": status(replica(role="leader"))}  # so both are about to be rebuilt
     assert "damaged_quorum" not in dict(checks(found))
     found.statuses |= {name: status(replica(problem="damaged data on disk")) for name in ("n1", "n2")}

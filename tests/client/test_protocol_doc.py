@@ -1,4 +1,4 @@
-"""Checks docs/protocol.md against the code, and tests a client written from that document alone.
+"""Checks docs/internals/protocol.md against the code, and tests a client written from that document alone.
 
 The document's tables are parsed and compared with the structs and tables in kvstore.base. The small client below uses
 the `msgpack` package and nothing from kvstore.
@@ -30,7 +30,7 @@ from kvstore.testing import LocalCluster
 from tests.client.fake_cluster import Act, Cluster
 from tests.client.fake_transport import serve
 
-DOCUMENT = (Path(__file__).parents[2] / "docs" / "protocol.md").read_text()
+DOCUMENT = (Path(__file__).parents[2] / "docs" / "internals" / "protocol.md").read_text()
 
 
 def section(title: str) -> str:

@@ -11,6 +11,7 @@ import sys
 from pathlib import Path
 
 from kvstore.testing.polling import eventually
+from tests.manual.pages import PAGES
 from tests.package.sources import ROOT, copy_sources
 
 WORKSTATION = 5
@@ -34,7 +35,7 @@ def hosts_missing():
 
 def blocks(page, heading):
     """The shell blocks of one section, with the machines' addresses in place of the manual's."""
-    text = (ROOT / "docs" / page).read_text().partition(f"\n## {heading}\n")[2].partition("\n## ")[0]
+    text = PAGES[page].partition(f"\n## {heading}\n")[2].partition("\n## ")[0]
     found = re.findall(r"^```sh\n(.*?)^```$", text, re.MULTILINE | re.DOTALL)
     assert found, heading
     for printed, real in ADDRESSES.items():

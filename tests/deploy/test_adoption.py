@@ -1,4 +1,4 @@
-"""A bundle adopts running clusters as docs/production.md prints it, on machines with a real systemd.
+"""A bundle adopts running clusters as docs/adoption.md prints it, on machines with a real systemd.
 
 The tests run in order. h1 to h3 begin as a cluster of release 0.4 without TLS, and h4 is a cluster of its own.
 """
@@ -54,7 +54,8 @@ def start_unit_of_0_4(hosts, machine, unit):
 
 @pytest.fixture(scope="module")
 def hosts(tmp_path_factory):
-    (settings,) = re.findall(r"```toml\n(.*?)```", (ROOT / "docs/installing.md").read_text(), re.DOTALL)
+    by_hand = (ROOT / "docs/operations.md").read_text().partition("## Set up a cluster by hand")[2]
+    (settings,) = re.findall(r"```toml\n(.*?)```", by_hand, re.DOTALL)
     folder = tmp_path_factory.mktemp("adoption")
     shutil.copytree(program_of(RELEASE_0_4)["PYTHONPATH"], folder / "old")
     orjson = ["--quiet", "--target", folder / "old", *PLATFORM, "orjson"]  # a dependency of that release
@@ -86,12 +87,12 @@ def pids(hosts, machines=MACHINES):
 
 def adopt(hosts):
     """The output of kvctl bundle."""
-    return hosts.follow(blocks("production.md", "Adopt a running cluster")[0])[-2]
+    return hosts.follow(*blocks("adoption.md", "Make the bundle"))[-2]
 
 
 def install(hosts, change="true"):
     hosts.run(WORKSTATION, f"{change}; kvctl bundle cluster")
-    return hosts.follow(blocks("production.md", "Adopt a running cluster")[1])
+    return hosts.follow(*blocks("adoption.md", "Install the hosts"))
 
 
 def test_a_node_that_refuses_its_folder_runs_on_under_its_old_unit(hosts):

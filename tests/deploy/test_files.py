@@ -36,6 +36,7 @@ from tests.deploy.files import (
 from tests.workflows.simulated import job
 
 WORKER_ALERT_NAMES = re.findall(r"- alert: (\w+)", WORKER_ALERTS)
+RUNBOOKS = dict(re.findall(r"- alert: (\w+)\n.*?runbook: docs/(\S+)", ALERTS + WORKER_ALERTS, re.DOTALL))
 METRICS_PAGE = ROOT / "docs" / "metrics.md"
 needs_promtool = pytest.mark.skipif(
     shutil.which("promtool") is None, reason="promtool is not installed (Debian: apt-get install prometheus)"
@@ -60,11 +61,14 @@ def test_each_rule_fires_when_it_should_and_not_before() -> None:
         assert name in tests or any(re.fullmatch(one, name) for one in re.findall(r'=~"([^"]+)"', tests)), name
 
 
-@pytest.mark.parametrize("alert", ALERT_NAMES)
-def test_each_rule_has_a_runbook(alert: str) -> None:
-    """docs/alerts.md has a section for the alert, and the rule refers to it."""
-    assert f"runbook: docs/alerts.md#{alert.lower()}\n" in ALERTS
-    assert f"\n## {alert}\n" in (ROOT / "docs" / "alerts.md").read_text()
+def test_each_rule_names_a_runbook_that_names_it() -> None:
+    assert list(RUNBOOKS) == ALERT_NAMES + WORKER_ALERT_NAMES
+    assert [alert for alert, page in RUNBOOKS.items() if alert not in (ROOT / "docs" / page).read_text()] == []
+
+
+def test_the_manual_lists_each_rule_with_its_runbook() -> None:
+    rows = re.findall(r"^\| (Kvstore.*?) \| .*\((.+)\) \|$", (ROOT / "docs" / "alerts.md").read_text(), re.MULTILINE)
+    assert {alert: page for alerts, page in rows for alert in alerts.split(", ")} == RUNBOOKS
 
 
 def test_runbooks_become_links(tmp_path: Path) -> None:
@@ -72,20 +76,10 @@ def test_runbooks_become_links(tmp_path: Path) -> None:
     (command,) = re.findall(r"^sed -i .*runbook.*$", (ROOT / "docs" / "alerts.md").read_text(), re.MULTILINE)
     rules = tmp_path / "deploy" / "prometheus" / "alerts.yml"
     rules.parent.mkdir(parents=True)
-    rules.write_text(ALERTS)
+    rules.write_text(ALERTS + WORKER_ALERTS)
     subprocess.run(shlex.split(command), cwd=tmp_path, check=True)
-    links = re.findall(r"^ +runbook_url: https://[\w.]+/alerts\.html#(\w+)$", rules.read_text(), re.MULTILINE)
-    assert links == [name.lower() for name in ALERT_NAMES]
-
-
-def test_each_worker_rule_has_a_row_in_the_runbook() -> None:
-    rows = (ROOT / "docs" / "alerts.md").read_text().partition("\n## Workers\n")[2]
-    assert re.findall(r"\| (Kvstore\w+) \|", rows) == WORKER_ALERT_NAMES
-    assert WORKER_ALERTS.count("runbook: docs/alerts.md#workers\n") == len(WORKER_ALERT_NAMES) > 0
-
-
-def test_each_runbook_belongs_to_a_rule() -> None:
-    assert re.findall(r"\n## (Kvstore\w+)\n", (ROOT / "docs" / "alerts.md").read_text()) == ALERT_NAMES
+    links = re.findall(r"^ +runbook_url: https://[\w.]+/(\S+)\.html$", rules.read_text(), re.MULTILINE)
+    assert [f"{link}.md" for link in links] == list(RUNBOOKS.values())
 
 
 @pytest.mark.parametrize(

@@ -1,4 +1,4 @@
-"""docs/production.md works as printed, on machines with a real systemd, a real bucket and a real Prometheus.
+"""docs/production.md and hosts.md work as printed, on machines with a real systemd, bucket and Prometheus.
 
 The tests are one cluster's life, so they run in order, and each starts where the one before has ended.
 """
@@ -18,7 +18,7 @@ if missing := hosts_missing():
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(900)]
 
-PAGE = "production.md"
+PAGE, UPKEEP = "production.md", "hosts.md"
 ETCDCTL = (
     "etcdctl --endpoints https://10.77.0.1:2379 --cacert cluster/secrets/ca.crt --command-timeout 60s "
     '--dial-timeout 30s --user "root:$(head -n 1 cluster/secrets/root-token)"'
@@ -106,7 +106,7 @@ def test_a_wrong_folder_changes_nothing(hosts):
 
 def test_certificates_are_renewed_without_a_restart(hosts):
     before, old = pids(hosts, 1, 2, 3), hosts.run(WORKSTATION, "cat cluster/n1/node.crt")
-    hosts.follow(*blocks(PAGE, "Renew the certificates"))
+    hosts.follow(*blocks(UPKEEP, "Renew the certificates"))
     for machine in (1, 2, 3):
         served = hosts.run(WORKSTATION, f'python3 -c "{SERVED.format(machine)}"')
         assert served == hosts.run(WORKSTATION, f"cat cluster/n{machine}/node.crt") != old
@@ -137,7 +137,7 @@ def test_secrets_and_the_ca_are_rotated_without_a_restart(hosts):
 
 def test_a_setting_is_rolled_out(hosts):
     before = pids(hosts, 1, 2, 3)
-    hosts.follow(*blocks(PAGE, "Change a setting"))
+    hosts.follow(*blocks(UPKEEP, "Change a setting"))
     assert "kvstore-bucket-locks" in hosts.run(WORKSTATION, "kvctl keyspaces")
     assert "other keyspace" not in hosts.run(WORKSTATION, "kvctl doctor || true")
     assert all(old != new for old, new in zip(before, pids(hosts, 1, 2, 3), strict=True))
@@ -162,7 +162,7 @@ def test_hosts_that_are_installed_together_restart_in_turn(hosts):
 def test_a_release_in_another_directory_takes_over(hosts):
     hosts.copy("source", 1)
     hosts.copy("wheels", 1)
-    (block,) = blocks(PAGE, "Upgrade")
+    (block,) = blocks(UPKEEP, "Upgrade")
     output = hosts.run(1, f"export PIP_NO_INDEX=1 PIP_FIND_LINKS=/root/wheels; cd source\n{block}")
     assert output.endswith("restarted n1\nn1 is ready\n")
     assert "/opt/kvstore-next/bin/kvstore serve" in hosts.run(1, "ps -u kvstore -o args -ww")
@@ -210,7 +210,7 @@ def test_no_host_stops_while_another_is_down(hosts):
 def test_the_lost_host_is_replaced(hosts):
     before = pids(hosts, 1, 3)
     hosts.run(WORKSTATION, "kvctl tokens revoke prometheus")
-    for block in blocks(PAGE, "Replace a host"):
+    for block in blocks(UPKEEP, "Replace a host"):
         hosts.follow(block)
     assert pids(hosts, 1, 3) == before
     hosts.wait(WORKSTATION, "kvctl node can-stop --host n1")
@@ -239,7 +239,7 @@ def test_uninstalling_keeps_the_data_unless_it_purges(hosts):
     hosts.run(WORKSTATION, "kvctl put fruit pear")
     hosts.run(3, "systemctl stop kvstore-archive")  # it takes a last cut
     hosts.wait(WORKSTATION, "kvctl node can-stop --host n1")
-    hosts.follow(*blocks(PAGE, "Uninstall"))
+    hosts.follow(*blocks(UPKEEP, "Uninstall"))
     for machine in (2, 3, 4):
         hosts.run(machine, "kvstore uninstall --purge --force")
     for machine in (1, 2, 3, 4):
@@ -253,7 +253,8 @@ def test_uninstalling_keeps_the_data_unless_it_purges(hosts):
 
 
 def test_the_archive_restores_the_cluster(hosts):
-    outputs = hosts.follow(*blocks(PAGE, "Restore after losing every host"))
+    steps = "".join(blocks("runbooks/lost-cluster.md", "Steps"))
+    outputs = hosts.follow(steps.replace("n2", "n4").replace("10.77.0.2", "10.77.0.4"))  # n4 has replaced n2
     assert "every keyspace has a cut" in outputs[-1]
     assert hosts.run(WORKSTATION, "kvctl get fruit").strip() == "pear"
     assert hosts.run(WORKSTATION, f"{ETCDCTL} get greeting --print-value-only").strip() == "hello"

@@ -1,4 +1,4 @@
-"""docs/standby.md works as printed, on two sites of three machines with a real systemd, and a real bucket.
+"""docs/standby.md and its runbooks work as printed, on two sites of three machines with a real systemd and bucket.
 
 The tests run in order, and each starts where the one before has ended.
 """
@@ -78,7 +78,7 @@ def test_a_rehearsal_leaves_production_alone(hosts):
 def test_a_failover(hosts):
     for machine in FIRST_SITE:
         hosts.run(machine, "systemctl kill --signal=STOP kvstore; ip link set host0 down")
-    hosts.follow(*blocks(PAGE, "A failover"))
+    hosts.follow(*blocks("runbooks/lost-site.md", "Steps"))
     assert kvctl(hosts, "standby", "get fruit").strip() == "pear"
     kvctl(hosts, "standby", "put fruit plum")
     assert "every keyspace has a cut" in hosts.run(8, "kvstore install s3")
@@ -88,7 +88,7 @@ def test_the_way_back(hosts):
     for machine in FIRST_SITE:
         hosts.run(machine, "ip link set host0 up; systemctl kill --signal=CONT kvstore")
     await_role(hosts, "cluster", "fenced")
-    hosts.follow(*blocks(PAGE, "The way back"))
+    hosts.follow(*blocks("runbooks/site-closed.md", "Steps"))
     switch(hosts, "standby", "cluster")
     assert kvctl(hosts, "cluster", "get fruit").strip() == "plum"
 

@@ -231,7 +231,7 @@ def test_unsupported_rpcs_name_real_commands(address):
 
 
 def test_documentation_names_every_service_and_each_exception():
-    text = (Path(__file__).parents[2] / "docs/etcd.md").read_text().partition("\n## RPCs\n")[2]
+    text = (Path(__file__).parents[2] / "docs/etcd-reference.md").read_text().partition("\n## RPCs\n")[2]
     served, table, public, without_route = text.strip().split("\n\n")
     methods = {method.path.rpartition(".")[2]: method for method in all_methods()}
 

@@ -337,7 +337,7 @@ KINDS: dict[str, Callable[[random.Random, list[bytes]], Iterator[bytes]]] = {
 async def test_a_flood_changes_nothing_and_costs_little(kind: str) -> None:
     """Send 4,000 packets in about half a second, on top of the members' own traffic.
 
-    See docs/gossip.md for the cost per packet, which excludes kernel time.
+    See docs/internals/gossip.md for the cost per packet, which excludes kernel time.
     """
     async with cluster(secrets=(SECRET,)) as (one, two, three):
         await asyncio.sleep(3 * FAST.probe_seconds)  # capture some real traffic

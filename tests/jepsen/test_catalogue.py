@@ -20,8 +20,8 @@ def test_help_describes_exactly_the_implemented_faults(command: str, implemented
     assert {name for name, spec in catalogue.CATALOGUE.items() if spec.description in output} == set(implemented)
 
 
-def test_the_manual_names_every_fault() -> None:
-    page = (Path(__file__).parents[2] / "docs" / "fault-testing.md").read_text()
+def test_the_guide_names_every_fault() -> None:
+    page = (Path(__file__).parents[2] / "jepsen" / "README.md").read_text()
     assert [name for name in catalogue.CATALOGUE if f"`{name}`" not in page] == []
 
 

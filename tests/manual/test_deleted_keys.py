@@ -1,4 +1,4 @@
-"""The runbook "I deleted the wrong keys" works as printed, on a cluster with TLS and tokens."""
+"""The runbook "Keys were deleted" works as printed, on a cluster with TLS and tokens."""
 
 from __future__ import annotations
 
@@ -8,12 +8,12 @@ import time
 
 import pytest
 
-from docs.manual.assemble import ROOT
 from kvstore.archive.catalog import Archive, NotRestorable
 from kvstore.backup.location import open_store
 from kvstore.testing import ThreadedCluster
 from kvstore.testing.polling import eventually
 from kvstore.transport.certificates import make_ca, make_node
+from tests.manual.pages import PAGES
 from tests.manual.steps import surroundings
 
 TOKEN = "root-token-for-tests"
@@ -28,8 +28,8 @@ def has_cut_after(folder, seconds):
 
 @pytest.mark.slow
 def test_a_deleted_prefix_comes_back_from_each_source(tmp_path):
-    section = (ROOT / "docs/failures.md").read_text().partition("\n## I deleted the wrong keys\n")[2]
-    keep, find, from_history, from_archive, from_backup = section.replace("/backups/", "").split("```")[1::2]
+    runbook = PAGES["runbooks/deleted-keys.md"]
+    keep, find, from_history, from_archive, from_backup = runbook.replace("/backups/", "").split("```")[1::2]
     ca = make_ca()
     node = make_node(ca, "node", ["127.0.0.1"])
     files = {"tls_ca": ca.cert, "tls_cert": node.cert, "tls_key": node.key}

@@ -14,7 +14,7 @@ import pytest
 
 from docs.manual import client_reference, commands, configuration, http_reference
 from docs.manual.__main__ import build
-from docs.manual.assemble import GENERATED, ROOT, TOP_LEVEL, assemble, rewrite_links
+from docs.manual.assemble import GENERATED, ROOT, assemble, rewrite_links
 from kvstore import client
 from kvstore.api.openapi import openapi_document
 from kvstore.base.errors import Code
@@ -81,20 +81,32 @@ def test_the_client_reference_has_everything_that_is_exported_and_every_method()
     assert "self" not in re.findall(r"\w+", " ".join(re.findall(r"^```python\n(.*?)^```", page, re.M | re.S)))
 
 
-def test_links_are_rewritten_for_the_site() -> None:
-    text = (
-        "[a](../CHANGELOG.md) [b](state.md#bytes) [c](../kvstore/node/node.py) [d](http://x) [e](../README.md#limits)"
-    )
-    rewritten = rewrite_links(text, DOCS)
-    assert rewritten == "[a](changes.md) [b](state.md#bytes) c [d](http://x) [e](index.md)"
+@pytest.mark.parametrize(
+    ("source", "link", "rewritten"),
+    [
+        ("docs/a.md", "../CHANGELOG.md#050", "[x](changes.md#050)"),
+        ("docs/a.md", "internals/state.md#bytes", "[x](internals/state.md#bytes)"),
+        ("docs/a.md", "../kvstore/node/node.py", "x"),
+        ("docs/a.md", "http://x", "[x](http://x)"),
+        ("docs/a.md", "../README.md#limits", "[x](index.md)"),
+        ("docs/runbooks/a.md", "../limits.md#memory", "[x](../limits.md#memory)"),
+        ("docs/runbooks/a.md", "../../jepsen/README.md#faults", "[x](../internals/harness.md#faults)"),
+        ("jepsen/README.md", "../docs/leases.md", "[x](../leases.md)"),
+        ("CHANGELOG.md", "docs/runbooks/a.md", "[x](runbooks/a.md)"),
+    ],
+)
+def test_links_are_rewritten_for_the_site(source, link, rewritten) -> None:
+    assert rewrite_links(f"[x]({link})", source) == rewritten
 
 
-def test_every_page_is_in_the_menu_and_every_entry_is_a_page(tmp_path: Path) -> None:
-    menu = re.findall(r"^ +- ([\w-]+\.md)$", (ROOT / "mkdocs.yml").read_text(), re.MULTILINE)
+def test_the_menu_has_every_page_but_the_contributors(tmp_path: Path) -> None:
+    menu = re.findall(r"^ +- ([\w/-]+\.md)$", (ROOT / "mkdocs.yml").read_text(), re.MULTILINE)
     assert len(menu) == len(set(menu))
-    assemble(tmp_path / "manual")
-    assert {page.name for page in (tmp_path / "manual").glob("*.md")} == set(menu)
-    assert set(GENERATED) | set(TOP_LEVEL.values()) <= set(menu)
+    assemble(site := tmp_path / "manual")
+    pages = {page.relative_to(site).as_posix() for page in site.rglob("*.md")}
+    internals = {page for page in pages if page.startswith("internals/")}
+    assert pages - internals - {"contributing.md"} == set(menu) >= set(GENERATED)
+    assert internals <= set(re.findall(r"[\w/-]+\.md", (site / "contributing.md").read_text()))
 
 
 def test_the_front_page_lists_every_page_in_its_section_of_the_menu() -> None:
@@ -102,7 +114,7 @@ def test_the_front_page_lists_every_page_in_its_section_of_the_menu() -> None:
 
     def sections(heading: str, text: str) -> list[tuple[str, set[str]]]:
         _, *parts = re.split(heading, text, flags=re.MULTILINE)
-        pages = [set(re.findall(r"[\w-]+\.md", part)) & written for part in parts[1::2]]
+        pages = [set(re.findall(r"[\w/-]+\.md", part)) & written for part in parts[1::2]]
         return list(zip(parts[::2], pages, strict=True))
 
     front = sections(r"^## (.+)$", (DOCS / "index.md").read_text())
@@ -112,12 +124,26 @@ def test_the_front_page_lists_every_page_in_its_section_of_the_menu() -> None:
     assert re.findall(r"^\| ([\w ]+) \| \[", readme, re.MULTILINE) == [name for name, _ in front]
 
 
+@pytest.mark.parametrize("runbook", sorted((DOCS / "runbooks").glob("*.md")), ids=lambda page: page.name)
+def test_a_runbook_begins_with_its_steps_and_can_be_found(runbook: Path) -> None:
+    introduction, _, rest = runbook.read_text().partition("\n## ")
+    assert rest.startswith("Steps\n\n1. ")
+    assert len(introduction.split()) < 80
+    assert f"(runbooks/{runbook.name})" in (DOCS / "failures.md").read_text() + (DOCS / "alerts.md").read_text()
+
+
+def test_the_policies_of_a_bucket_cover_the_location_of_the_guides() -> None:
+    (allowed,) = set(re.findall(r"arn:aws:s3:::(\S+)/\*", (DOCS / "buckets.md").read_text()))
+    guides = ["buckets.md", "production.md", "standby.md", *(DOCS / "runbooks").glob("*.md")]
+    assert {url for page in guides for url in re.findall(r"s3://([a-z/]+)", (DOCS / page).read_text())} == {allowed}
+
+
 @pytest.mark.slow
 @pytest.mark.skipif(importlib.util.find_spec("mkdocs") is None, reason="mkdocs is not installed (make docs does so)")
 def test_the_site_builds_without_a_warning_and_loads_nothing_from_elsewhere() -> None:
     built = subprocess.run([sys.executable, "-m", "docs.manual"], cwd=ROOT, capture_output=True, text=True, timeout=120)
     assert (built.returncode, built.stdout, built.stderr) == (0, "", "")
-    pages = list((ROOT / "site").glob("*.html"))
+    pages = list((ROOT / "site").rglob("*.html"))
     assert len(pages) > 25
     for page in pages:
         loaded = re.findall(r'<(?:script|link|img)[^>]+(?:src|href)="([^"]+)"', page.read_text())

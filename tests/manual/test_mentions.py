@@ -1,4 +1,4 @@
-"""Every command, option, route, metric, make target and file named in the README or docs/ exists."""
+"""Every command, option, route, metric, make target and file that the manual names exists."""
 
 from __future__ import annotations
 
@@ -19,8 +19,8 @@ from kvstore.cli.main import kvctl, kvstore
 from kvstore.cli.server.settings import resolve
 from kvstore.recipes.consumer_metrics import ConsumerMetrics
 from tests.deploy.files import sample_names
+from tests.manual.pages import PAGES
 
-PAGES = [ROOT / "README.md", *sorted((ROOT / "docs").glob("*.md"))]
 PROGRAMS: dict[str, click.Group] = {"kvctl": kvctl, "kvstore": kvstore}
 # Of other programs.
 THIRD_PARTY_OPTIONS = {
@@ -34,9 +34,9 @@ THIRD_PARTY_OPTIONS = {
 }
 
 
-def spans(page: Path) -> Iterator[str]:
+def spans(page: str) -> Iterator[str]:
     """Yield each line of a code block and each inline code span."""
-    text = page.read_text()
+    text = PAGES[page]
     for block in re.findall(r"^```\w*\n(.*?)^```$", text, re.MULTILINE | re.DOTALL):
         yield from re.sub(r"\\\n\s*", "", block).splitlines()
     prose = re.sub(r"^```.*?^```$", "", text, flags=re.MULTILINE | re.DOTALL)
@@ -85,8 +85,8 @@ def unknown_in(words: list[str]) -> str:
     return ""
 
 
-@pytest.mark.parametrize("page", PAGES, ids=lambda page: page.name)
-def test_commands_and_their_options(page: Path) -> None:
+@pytest.mark.parametrize("page", PAGES)
+def test_commands_and_their_options(page: str) -> None:
     found = [(words, unknown_in(words)) for span in spans(page) for words in typed(span)]
     assert [(words, lacking) for words, lacking in found if lacking] == []
 
@@ -113,7 +113,7 @@ def test_options_that_are_named_alone() -> None:
     known = every_option() | THIRD_PARTY_OPTIONS
     for page in PAGES:
         named = {span.split()[0].partition("=")[0] for span in spans(page) if re.match(r"--[a-z]", span)}
-        assert named <= known, page.name
+        assert named <= known, page
 
 
 def test_http_operations() -> None:
@@ -125,11 +125,11 @@ def test_http_operations() -> None:
         for method in item
     ]
     for page in PAGES:
-        for method, path in re.findall(r"\b(GET|PUT|POST|DELETE|PATCH|HEAD) (/[\w/{}.-]*)", page.read_text()):
+        for method, path in re.findall(r"\b(GET|PUT|POST|DELETE|PATCH|HEAD) (/[\w/{}.-]*)", PAGES[page]):
             asked = path.replace("...", "x/y")
             asked = asked.rstrip(".") if asked != "/" else asked
             assert any(method == one and re.fullmatch(pattern, asked) for one, pattern in known), (
-                f"{page.name}: {method} {path}"
+                f"{page}: {method} {path}"
             )
 
 
@@ -139,30 +139,30 @@ def test_metrics() -> None:
     ConsumerMetrics(registry := CollectorRegistry(), "queue")  # the application serves these
     known |= {parts.sub("", sample.name) for family in registry.collect() for sample in family.samples}
     for page in PAGES:
-        named = {parts.sub("", name) for name in re.findall(r"`(kvstore_[a-z_]+)", page.read_text())}
-        assert named <= known, page.name
+        named = {parts.sub("", name) for name in re.findall(r"`(kvstore_[a-z_]+)", PAGES[page])}
+        assert named <= known, page
 
 
 def test_make_targets() -> None:
     makefile = (ROOT / "Makefile").read_text()
     for page in PAGES:
-        for target in re.findall(r"(?:^|`)make ([a-z-]+)", page.read_text(), re.MULTILINE):
-            assert re.search(rf"^{target}:", makefile, re.MULTILINE), f"{page.name}: {target}"
+        for target in re.findall(r"(?:^|`)make ([a-z-]+)", PAGES[page], re.MULTILINE):
+            assert re.search(rf"^{target}:", makefile, re.MULTILINE), f"{page}: {target}"
 
 
 def test_files() -> None:
     """A module may be named without its .py suffix."""
     folders = "raft|kvstore|tests|deploy|docs|jepsen|benchmarks|manual"
     for page in PAGES:
-        for name in re.findall(rf"`((?:{folders})/[\w./]+)`", page.read_text()):
-            assert (ROOT / name).exists() or (ROOT / f"{name}.py").exists(), f"{page.name}: {name}"
+        for name in re.findall(rf"`((?:{folders})/[\w./]+)`", PAGES[page]):
+            assert (ROOT / name).exists() or (ROOT / f"{name}.py").exists(), f"{page}: {name}"
 
 
 def test_configurations(tmp_path: Path) -> None:
     """Every TOML sample is a valid node configuration."""
     secret, file = tmp_path / "secret", tmp_path / "node.toml"
     secret.write_text("sixteen bytes and more\n")
-    blocks = [found for page in PAGES for found in re.findall(r"^```toml\n(.*?)^```$", page.read_text(), re.M | re.S)]
+    blocks = [found for page in PAGES for found in re.findall(r"^```toml\n(.*?)^```$", PAGES[page], re.M | re.S)]
     assert len(blocks) >= 2
     for block in blocks:
         file.write_text(block)

@@ -1,4 +1,4 @@
-"""A naive reference implementation of docs/state.md.
+"""A naive reference implementation of docs/internals/state.md.
 
 It shares only limits and error messages with kvstore/state.
 """

@@ -1,6 +1,6 @@
 """The exactly-once guarantee: the order of checks, arbitrary network behaviour and the table's limits.
 
-See docs/state.md, "Exactly once".
+See docs/internals/state.md, "Exactly once".
 """
 
 from __future__ import annotations

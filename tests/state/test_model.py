@@ -1,4 +1,4 @@
-"""Checks operations and sessions against the reference model of docs/state.md (tests/state/model.py).
+"""Checks operations and sessions against the reference model of docs/internals/state.md (tests/state/model.py).
 
 Hypothesis generates logs with multi-write entries, retried, regrouped and acknowledged mutations, time jumps and wrong
 epochs. Results, data, revision, floor and stored results must match after each entry, with reloads from flushed state

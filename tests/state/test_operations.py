@@ -1,4 +1,4 @@
-"""Short example-based tests of the operations in docs/state.md."""
+"""Short example-based tests of the operations in docs/internals/state.md."""
 
 from __future__ import annotations
 

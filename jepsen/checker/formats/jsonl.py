@@ -1,4 +1,4 @@
-"""The native history format: one JSON object per line, specified in docs/fault-testing.md.
+"""The native history format: one JSON object per line, specified in jepsen/README.md.
 
     optional header: {"history": 1, "model": "register", "seed": 7}
     event: {"process": 3, "type": "invoke", "f": "cas", "key": "k1", "value": [1, 2], "time": 1234567}

@@ -49,7 +49,7 @@ class OfOneNode(Fault):
 
 class RollbackOne(OfOneNode):
     """The node returns only once the others have all that it has forgotten, its votes included. That excludes the
-    cases in which Raft cannot keep acknowledged writes (docs/failures.md), and leaves them to rollbacks.py."""
+    cases in which Raft cannot keep acknowledged writes (docs/node-reference.md), and leaves them to rollbacks.py."""
 
     name = "rollback-one"
     seconds = (0.0, 1.0)
@@ -88,8 +88,8 @@ def _depends_on(cluster: SimCluster, absent: str, floors: dict[int, int]) -> str
 class Clone(OfOneNode):
     """The copy starts at another address, and again whenever it exits. The original may restart meanwhile.
 
-    A usable copy that first starts while its original cannot answer looks like a move (docs/failures.md), so its first
-    start gets a calm cluster. A copy without a log may start at any time.
+    A usable copy that first starts while its original cannot answer looks like a move (docs/node-reference.md), so its
+    first start gets a calm cluster. A copy without a log may start at any time.
     """
 
     name = "clone"

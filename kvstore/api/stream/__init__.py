@@ -1,4 +1,4 @@
-"""The server side of the client stream (docs/protocol.md).
+"""The server side of the client stream (docs/internals/protocol.md).
 
 Read first: session (the protocol, without I/O), then socket (its WebSocket driver).
 

@@ -1,4 +1,4 @@
-"""The client stream protocol, without I/O (docs/protocol.md).
+"""The client stream protocol, without I/O (docs/internals/protocol.md).
 
 A driver (stream/socket or a simulated network) passes messages to `receive` while it `has_room`, calls
 `process_backlog` while it `has_more` and is not `paused`, and sends what `take` returns. The session calls `wake` when

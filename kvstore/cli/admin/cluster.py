@@ -1,7 +1,7 @@
 """kvctl's commands on the cluster: status, members, shards, routes, node, replicas.
 
 Invariant: the JSON of `members`, `shards` and `routes` has the REST API's fields; other tools rely on them
-           (docs/operations.md).
+           (docs/scripting.md).
 """
 
 from __future__ import annotations

@@ -179,7 +179,7 @@ def _warnings(copies: Sequence[HostCopy]) -> Iterator[str]:
     if lacking := [what for mode, what in _PROTECTIONS.items() if any(mode in _lacking(copy) for copy in copies)]:
         yield (
             f"the cluster runs without {' or '.join(lacking)}, and stays as open until you change the modes in "
-            f"{SETTINGS_FILE}, as docs/production.md describes"
+            f"{SETTINGS_FILE}, as docs/adoption.md describes"
         )
     yield (
         f"the cluster does not know the token in {SECRETS}/prometheus-token: replace it with the one that Prometheus "

@@ -184,7 +184,7 @@ def _expiry_warnings(update: Update) -> Iterator[str]:
     if first.end == first.ca_end and (is_soon or first.end.date() < first.own_end.date()):
         yield (
             f"the CA is valid only until {first.end:%Y-%m-%d}, and --renew cannot extend that; "
-            "make a new one with kvctl certs ca, and rotate the CA as docs/production.md describes"
+            "make a new one with kvctl certs ca, and rotate the CA as docs/hosts.md describes"
         )
     elif is_soon:
         yield f"a certificate is valid only until {first.end:%Y-%m-%d}; --renew issues new ones"

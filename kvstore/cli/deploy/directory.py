@@ -43,7 +43,7 @@ from kvstore.transport.certificates import KeyPair, Validity, hosts_of, make_ca,
 _T = TypeVar("_T")
 _CA_KEY = f"{SECRETS}/ca.key"
 _GIVEN = (SECRETS, f"{SECRETS}/ca.crt", _CA_KEY)  # what a new bundle's directory may hold
-CA_KEY_HINT = f"copy the key to {_CA_KEY}, or if it is lost, rotate the CA as docs/production.md describes"
+CA_KEY_HINT = f"copy the key to {_CA_KEY}, or if it is lost, rotate the CA as docs/hosts.md describes"
 _ASSIGNMENT = re.compile(r"\s*([#;].*|[A-Za-z_][A-Za-z0-9_]*=.*)?")
 
 

@@ -139,4 +139,4 @@ def _show(report: Outcome) -> None:
     if is_only_damaged(report):
         click.echo("  a damaged replica is rebuilt once an intact one leads: run kvctl doctor")
     elif report["status"] == "inconsistent" and report["majority_hash"] is None:
-        click.echo("  no majority, so nothing is rebuilt: see docs/consistency-check.md")
+        click.echo("  no majority, so nothing is rebuilt: see docs/runbooks/replicas-differ.md")

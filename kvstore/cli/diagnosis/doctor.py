@@ -133,7 +133,7 @@ def _unless_healthy(verdict: Verdict | None) -> Iterator[Finding]:
             level=BAD if verdict["state"] == VerdictState.UNAVAILABLE else WARNING,
             what=verdict["text"],
             why="\n".join(one["text"] for one in verdict["reasons"]),
-            next=["if it persists: the reasons in docs/verdict.md"],
+            next=["if it persists: the reasons in docs/health.md"],
         )
 
 

@@ -108,7 +108,7 @@ def leaders(evidence: Evidence) -> Iterator[Finding]:
             next=[
                 f"kvctl status  # roles of shard {shards[0].id} on its nodes",
                 "kvctl members  # check connectivity",
-                "if it persists: KvstoreNoLeader in docs/alerts.md",
+                "if it persists: docs/runbooks/no-leader.md",
             ],
         )
 
@@ -126,7 +126,7 @@ def cut_off(evidence: Evidence) -> Iterator[Finding]:
                 level=WARNING,
                 what=f"{name} knows no leader of shard {shards[0]}{_and_others(len(shards) - 1)}",
                 why="an election takes 1 to 2 seconds; if this persists, the node cannot reach the other replicas",
-                next=["kvctl members  # check connectivity", "if it persists: KvstoreNoLeader in docs/alerts.md"],
+                next=["kvctl members  # check connectivity", "if it persists: docs/runbooks/no-leader.md"],
             )
 
 
@@ -146,7 +146,7 @@ def nodes_down(evidence: Evidence) -> Iterator[Finding]:
                 why="it runs, but serves nothing until every shard has confirmed a majority without its old replicas",
                 next=[
                     f"do not remove {node.name}, and keep its files; its log says what it waits for",
-                    "if it persists: A lost data directory in docs/operations.md",
+                    "if it persists: docs/runbooks/lost-directory.md",
                 ],
             )
             continue

@@ -47,7 +47,7 @@ def unrepaired(evidence: Evidence) -> Iterator[Finding]:
                 level=BAD,
                 what=f"the disk of {name} is damaged: {_place(found)}: {_repair(first)}",
                 why=f"found {_ago(evidence, first['found_ms'])}{_detail(first)}",
-                next=[*steps, "KvstoreDiskDamaged in docs/alerts.md"],
+                next=[*steps, "docs/runbooks/unrepaired-damage.md"],
             )
 
 
@@ -116,7 +116,7 @@ def repaired(evidence: Evidence) -> Iterator[Finding]:
             + _detail(last),
             next=[
                 f"on {name}: dmesg | grep -i error; smartctl -a /dev/...",
-                "to replace the disk: KvstoreDiskDamageRepaired in docs/alerts.md",
+                "to replace the disk: docs/runbooks/failing-disk.md",
             ],
         )
 
@@ -171,7 +171,7 @@ def quorums(evidence: Evidence) -> Iterator[Finding]:
                 *start,
                 f"if it persists, restart {', '.join(bad)}: a replica whose log is intact then votes again",
                 "keep every data directory, and do not remove these replicas or their nodes",
-                "as a last resort: restore a backup, or kvctl recover --help; see docs/recovery.md",
+                "as a last resort: restore a backup, or kvctl recover --help; see docs/runbooks/lost-majority.md",
             ],
         )
 
@@ -187,7 +187,7 @@ def scrubs(evidence: Evidence) -> Iterator[Finding]:
                 level=WARNING,
                 what=f"the scrub of {name} is overdue: {since}",
                 why="damage to data that nobody reads stays unnoticed, and a second replica may be damaged meanwhile",
-                next=["KvstoreScrubOverdue in docs/alerts.md"],
+                next=["docs/runbooks/overdue-scrub.md"],
             )
     if off := [name for name, scrub in states.items() if not scrub["interval_seconds"]]:
         yield Finding(

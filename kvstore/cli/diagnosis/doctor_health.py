@@ -29,7 +29,9 @@ class _Advice(NamedTuple):
 _ADVICE: Mapping[str, _Advice] = {
     Ailment.UNREACHABLE: _Advice("unreachable", ("check the firewall and the routes between them, for TCP and UDP",)),
     Ailment.DROPOUTS: _Advice("dropouts", ("on {node}: journalctl -u kvstore -n 100; dmesg | tail; vmstat 1",)),
-    Ailment.DIVERGED: _Advice("diverged", ("it replaces itself once no shard needs it: docs/disk-snapshots.md",)),
+    Ailment.DIVERGED: _Advice(
+        "diverged", ("it replaces itself once no shard needs it: docs/runbooks/disk-snapshots.md",)
+    ),
     Ailment.SLOW_LINK: _Advice("slow_link", ("on {node}: ss -ti; ip -s link; tc -s qdisc; vmstat 1",)),
 }
 _UNKNOWN = _Advice("unhealthy", ("upgrade kvctl, which does not know this reason",))
@@ -144,7 +146,7 @@ def store_time(evidence: Evidence) -> Iterator[Finding]:
         if any(clocks(evidence)):
             steps.append("kvctl doctor  # again, once the clocks agree")
         elif is_long:
-            steps.append("kvctl time correct  # only if the clocks are right; see docs/failures.md#wrong-clocks")
+            steps.append("kvctl time correct  # only if the clocks are right; see docs/runbooks/wrong-clocks.md")
         yield Finding(
             check="store_time",
             level=BAD if is_long else WARNING,

@@ -37,20 +37,20 @@ RULES = (
     Rule(
         "replica_rebuilt", "rebuilds", WARNING, "replicas rebuilt because they differed from the majority",
         "unless damage to their disks is reported, they may have served wrong results",
-        "KvstoreReplicaRebuilt in docs/alerts.md",
+        "docs/runbooks/replicas-differ.md",
     ),
     Rule(
         "stall", "stalls", WARNING, "event loop stalls over 250 ms",
         "the node serves nothing during a stall; the usual cause is too little CPU",
-        "KvstoreLoopStall in docs/alerts.md", above=5, seconds_min=SETTLED_SECONDS,
+        "docs/runbooks/slow-requests.md", above=5, seconds_min=SETTLED_SECONDS,
     ),
     Rule(
         "slow_requests", "slow_requests", WARNING, "slow requests",
-        "the node's log shows where they spent their time", "KvstoreSlowRequests in docs/alerts.md", above=300,
+        "the node's log shows where they spent their time", "docs/runbooks/slow-requests.md", above=300,
     ),
     Rule(
         "queues_full", "proposals_dropped", WARNING, "commands refused because a queue was full",
-        "writes exceeded the capacity of its disk, peers or event loop", "KvstoreOverloaded in docs/alerts.md",
+        "writes exceeded the capacity of its disk, peers or event loop", "docs/runbooks/overload.md",
     ),
     Rule(
         "connections_refused", "connections_refused", WARNING, "connections refused at the limit",
@@ -133,7 +133,7 @@ def restarts(evidence: Evidence) -> Iterator[Finding]:
                 level=WARNING,
                 what=f"the supervisor restarted {name} ({reason}) {duration_text(seconds)} ago",
                 why="the node hung, exited or refused to start; the host's log has the cause",
-                next=["KvstoreNodeRestarted in docs/alerts.md"],
+                next=["docs/runbooks/node-restarted.md"],
             )
 
 
@@ -151,7 +151,7 @@ def _duplicates(evidence: Evidence) -> Iterator[Finding]:
             why="one of their data directories is a copy of the other, and only one may run",
             next=[
                 f"stop the second process and its supervisor; do not remove {name} while it runs",
-                "A copy of a node in docs/failures.md",
+                "docs/runbooks/copied-node.md",
             ],
         )
 
@@ -166,5 +166,5 @@ def leader_changes(evidence: Evidence) -> Iterator[Finding]:
             level=WARNING,
             what=f"{per_shard:.1f} leader changes per shard in the last {duration_text(seconds)}",
             why="each change pauses the shard's writes; the usual causes are the network, stalls and restarts",
-            next=["KvstoreLeaderChanges in docs/alerts.md"],
+            next=["docs/runbooks/leader-changes.md"],
         )

@@ -44,7 +44,7 @@ def inconsistent(evidence: Evidence) -> Iterator[Finding]:
             level=BAD,
             what=f"the replicas of shard {shard} were inconsistent at index {report['index']}",
             why=why,
-            next=[f"kvctl check {shard}", "if it persists: KvstoreReplicasInconsistent in docs/alerts.md"],
+            next=[f"kvctl check {shard}", "if it persists: docs/runbooks/replicas-differ.md"],
         )
 
 
@@ -79,7 +79,7 @@ def other_histories(evidence: Evidence) -> Iterator[Finding]:
                 what=f"{name} had diverged from the cluster, and has set its files aside in {directory}",
                 why="the other nodes were restored from older copies, so acknowledged writes may be only there",
                 next=[
-                    "to read them, follow docs/disk-snapshots.md",
+                    "to read them, follow docs/runbooks/disk-snapshots.md",
                     f"then move {directory} out of the data directory of {name}, or delete it",
                 ],
             )
@@ -205,5 +205,5 @@ def apply_lag(evidence: Evidence) -> Iterator[Finding]:
                 level=WARNING,
                 what=f"{name} has not applied {lag:,} committed entries of shard {shard}",
                 why="its stale reads lag, and it must catch up before it can serve as leader",
-                next=["KvstoreApplyLag in docs/alerts.md"],
+                next=["docs/runbooks/slow-requests.md"],
             )

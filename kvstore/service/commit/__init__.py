@@ -1,4 +1,4 @@
-"""Two-phase commit of transactions and batches that span shards. See docs/protocol.md.
+"""Two-phase commit of transactions and batches that span shards. See docs/internals/protocol.md.
 
 `coordinator` runs the protocol on the node that received the request, and `resolver` finishes what a coordinator left
 behind. Both end an attempt through `finisher`. `admission` limits the commits in progress. `parts` divides a request
