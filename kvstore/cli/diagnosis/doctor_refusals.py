@@ -19,7 +19,7 @@ LEASES_WARNED = KEYSPACE_LEASES_MAX * 9 // 10
 QUOTA_WARNED = 0.9
 REPLACE_CA = [
     "kvctl certs ca --dir NEW  # renewing under the present CA does not help",
-    "change to it in three steps: docs/security.md#rotation, or for a bundle docs/production.md",
+    "change to it in three steps: docs/security.md#rotation, or for a bundle docs/hosts.md",
 ]
 
 
@@ -31,13 +31,16 @@ def certificates(evidence: Evidence) -> Iterator[Finding]:
     for name, status in sorted(evidence.statuses.items()):
         for kind, left in status["health"]["certificate_seconds"].items() if "health" in status else ():
             if left < CERTIFICATE_SECONDS:
-                renew = f"kvctl certs node {name} --host HOST --force  # then replace its files; no restart is needed"
+                renew = [
+                    "with a bundle: kvctl bundle DIR --renew  # then install each host; no restart is needed",
+                    f"otherwise: kvctl certs node {name} --host HOST --force  # then replace its files",
+                ]
                 yield Finding(
                     check="certificate",
                     level=BAD if left < DAY_SECONDS else WARNING,
                     what=f"the {CERTIFICATE_NAMES.get(kind, kind)} of {name} {_expiry(left)}",
                     why="after the expiry, clients and peers cannot connect to the node, and it cannot restart",
-                    next=[renew] if kind == "node" else REPLACE_CA,
+                    next=renew if kind == "node" else REPLACE_CA,
                 )
     own = evidence.own_certificate_seconds
     if own is not None and own < CERTIFICATE_SECONDS:
