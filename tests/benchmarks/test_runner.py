@@ -47,7 +47,7 @@ def test_a_subject_without_markers_is_refused_before_it_runs(tmp_path, capsys):
 
 
 def test_the_page_states_the_quota_that_etcd_gets(tmp_path):
-    assert "an 8 GiB quota" in "".join(PAGES)
+    assert "an 8 GiB quota" in " ".join("".join(PAGES).split())
     assert f"--quota-backend-bytes={8 * 2**30}" in etcd.Etcd(tmp_path).command(0)
 
 

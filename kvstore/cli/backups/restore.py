@@ -34,7 +34,8 @@ from kvstore.restore.source import Source, backup_source
 
 
 @click.command(
-    epilog="Each key keeps its value, create_revision, mod_revision and version. New writes get higher revisions. "
+    epilog="Each key keeps its value and create_revision and, unless it has a lease, its mod_revision and version. "
+    "New writes get higher revisions. "
     "A key with a TTL gets the time that it had left at the backup or cut. "
     "Client sessions are not restored: do not retry writes that were sent before the restore.\n\n"
     "\b\nExamples:\n  kvctl restore /backups/monday\n  kvctl restore /backups/monday --settings\n"
