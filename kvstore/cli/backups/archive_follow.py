@@ -90,7 +90,7 @@ def follower_options(command: Callable[..., None]) -> Callable[..., None]:
     return click.option("--interval", type=_interval, default="30", metavar="SECONDS", help=text)(command)
 
 
-@click.command(epilog="\b\nExamples:\n  kvctl archive follow s3://backups/kvstore --retain 30d")
+@click.command(epilog="\b\nExamples:\n  kvctl archive follow s3://backups/prod --retain 30d")
 @click.argument("url")
 @follower_options
 @click.option("--only", multiple=True, metavar="KEYSPACE", help="Archive only this keyspace's data. Repeatable.")
@@ -242,7 +242,7 @@ async def until_stopped(stop: asyncio.Event, work: Coroutine[Any, Any, None], se
         await asyncio.wait([working, stopped], timeout=STOP_SECONDS)
 
 
-@click.command(epilog="\b\nExamples:\n  kvctl archive cut s3://backups/kvstore && ./migrate")
+@click.command(epilog="\b\nExamples:\n  kvctl archive cut s3://backups/prod && ./migrate")
 @click.argument("url")
 @click.option("--base", is_flag=True, help="Read every key again, so that the cuts depend on no earlier file.")
 @rate_option

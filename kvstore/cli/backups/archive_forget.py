@@ -12,7 +12,7 @@ from kvstore.cli.target import Target, kvctl_command
 from kvstore.remote.archive_reports import location_of
 
 
-@click.command(epilog="\b\nExamples:\n  kvctl archive forget s3://backups/kvstore")
+@click.command(epilog="\b\nExamples:\n  kvctl archive forget s3://backups/prod")
 @click.argument("url")
 @kvctl_command
 async def forget(target: Target, url: str) -> None:

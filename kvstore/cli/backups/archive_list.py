@@ -33,7 +33,7 @@ class _History:
     damage: list[str]
 
 
-@click.command("list", epilog="\b\nExamples:\n  kvctl archive list s3://backups/kvstore -o json")
+@click.command("list", epilog="\b\nExamples:\n  kvctl archive list s3://backups/prod -o json")
 @click.argument("url")
 @click.option("--check", is_flag=True, help="Read every file, so that each range shown is known to be intact.")
 @history_option

@@ -165,6 +165,7 @@ def nodes_down(evidence: Evidence) -> Iterator[Finding]:
             next=[
                 f"on its machine: systemctl status kvstore; journalctl -u kvstore -n 50  # {node.name}",
                 f"if it never comes back: kvctl node remove {node.name}",
+                "to replace it: docs/runbooks/node-down.md",
             ],
         )
 

@@ -13,7 +13,7 @@ _NEXT_FOR_ROLE = {
     "fenced": [
         "kvctl backup DIR  # if another cluster was promoted, this keeps the writes that it lacks",
         "kvctl standby demote URL  # finishes a demotion, and lets the cluster become the standby",
-        "kvctl standby promote URL  # or else: serve clients again",
+        "kvctl standby promote URL  # only if no other site is active: serve clients again",
     ],
     "demoted": ["kvctl standby promote URL  # on the standby, or here to undo the demotion"],
     "promoting": ["unless it is still running, repeat kvctl standby promote URL"],
