@@ -231,7 +231,7 @@ spec:
             - {name: KVSTORE_LOG_FORMAT, value: "json"}
             - {name: KVSTORE_MEMORY, value: "1Gi"}
             - {name: KVSTORE_START_TIMEOUT_MS, value: "600000"}
-            - {name: KVCTL_ENDPOINTS, value: "https://$(KVSTORE_ADVERTISE)"}
+            - {name: KVCTL_ENDPOINTS, value: "https://$(KVSTORE_ADVERTISE),https://kvstore-0.$(DOMAIN):7001,https://kvstore-1.$(DOMAIN):7001,https://kvstore-2.$(DOMAIN):7001"}
             - {name: KVCTL_CA_FILE, value: /etc/kvstore/ca.crt}
             - {name: KVCTL_TOKEN_FILE, value: /etc/kvstore/root-token}
           ports:

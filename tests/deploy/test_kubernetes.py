@@ -1,7 +1,7 @@
 """The chart and the manifest on a real control plane, under the restricted Pod Security level.
 
-There is no kubelet: release.py reports the pods' states, and local_pods.py runs the containers' commands. The
-monitoring CRDs are stand-ins without a schema.
+There is no kubelet (test_kubelet.py has some): release.py reports the pods' states, and local_pods.py runs the
+containers' commands. The monitoring CRDs are stand-ins without a schema.
 """
 
 import contextlib
@@ -120,7 +120,9 @@ def test_the_released_manifest_upgrades_to_the_new_one_and_then_to_the_chart(pla
         assert "install with replicas=4" in helm.communicate()[0]
     plane.install(namespace, {"replicas": 4}, *adopt)
     assert identities() == before
-    assert variables(released).items() <= variables(new).items(), "names, addresses and directories stay"
+    kept = {name: one for name, one in variables(released).items() if name != "KVCTL_ENDPOINTS"}
+    assert kept.items() <= variables(new).items(), "names, addresses and directories stay"
+    assert variables(new)["KVCTL_ENDPOINTS"]["value"].startswith(variables(released)["KVCTL_ENDPOINTS"]["value"])
 
 
 def test_pods_spread_over_zones_and_only_ready_ones_serve_clients(plane, namespace, release):

@@ -20,6 +20,11 @@ app.kubernetes.io/name: {{ include "kvstore.name" . | quote }}
 {{ range $i := until 3 }}{{ if $i }},{{ end }}{{ include "kvstore.name" $ }}-{{ $i }}.$(DOMAIN):{{ $.Values.port }}{{ end }}
 {{- end }}
 
+{{/* The same, as URLs. */}}
+{{- define "kvstore.endpoints" -}}
+https://{{ include "kvstore.seeds" . | replace "," ",https://" }}
+{{- end }}
+
 {{/* The namespace is read at run time, so that the generated manifest fits any. */}}
 {{- define "kvstore.domain" -}}
 - {name: NAMESPACE, valueFrom: {fieldRef: {fieldPath: metadata.namespace}}}
@@ -62,7 +67,7 @@ securityContext: {{- toYaml .Values.securityContext | nindent 2 }}
 {{/* For kvctl outside the nodes' pods, with kvstore.clientVolume mounted at /etc/kvctl. */}}
 {{- define "kvstore.clientEnv" -}}
 {{ include "kvstore.domain" . }}
-- {name: KVCTL_ENDPOINTS, value: "https://{{ include "kvstore.seeds" . | replace "," ",https://" }}"}
+- {name: KVCTL_ENDPOINTS, value: {{ include "kvstore.endpoints" . | quote }}}
 - {name: KVCTL_CA_FILE, value: /etc/kvctl/ca.crt}
 - {name: KVCTL_TOKEN_FILE, value: /etc/kvctl/token}
 {{- end }}

@@ -130,7 +130,8 @@ spec:
             {{- /* toJson, because Helm would print a large number with an exponent. */}}
             - {name: KVSTORE_{{ $key | upper | replace "-" "_" }}, value: {{ ternary $value (toJson $value) (kindIs "string" $value) | quote }}}
             {{- end }}
-            - {name: KVCTL_ENDPOINTS, value: "https://$(KVSTORE_ADVERTISE)"}
+            {{- /* Also the founders: a pod can be ready while cached DNS records still lead its name to its predecessor. */}}
+            - {name: KVCTL_ENDPOINTS, value: "https://$(KVSTORE_ADVERTISE),{{ include "kvstore.endpoints" . }}"}
             - {name: KVCTL_CA_FILE, value: {{ $tls }}/ca.crt}
             - {name: KVCTL_TOKEN_FILE, value: /etc/kvstore/root-token}
           ports:
