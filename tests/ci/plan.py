@@ -24,6 +24,7 @@ WORKERS = 3  # for slow tests
 BUILDS = (
     "tests/compose/",
     "tests/deploy/test_adoption.py",
+    "tests/deploy/test_kubelet.py",
     "tests/deploy/test_production.py",
     "tests/deploy/test_standby.py",
     "tests/package/",
@@ -45,7 +46,8 @@ TOOLS = {
     "chromium": r'"chromium"',
     "docker": r"from tests\.compose\b",
     "hosts": r"from tests\.deploy\.hosts\b",
-    "kubernetes": r'"kube-apiserver"|from tests\.deploy\.control_plane\b',
+    "kubelet": r"from tests\.deploy\.kubelets\b",
+    "kubernetes": r'"kube-apiserver"|from tests\.deploy\.(control_plane|kubelets)\b',
     "node": r'"npm"',
     "patroni": r'"patroni"',
     "seaweedfs": r"from tests\.(archive\.s3_server|deploy\.bucket)\b",

@@ -104,6 +104,7 @@ def test_builds_run_beside_simulations_only():
         ("node/test_split.py", []),
         ("compose/test_compose.py", ["docker"]),
         ("compose/test_first_start.py", ["docker"]),
+        ("deploy/test_kubelet.py", ["docker", "kubelet", "kubernetes"]),
         ("deploy/test_production.py", ["hosts", "seaweedfs"]),
         ("deploy/test_kubernetes.py", ["kubernetes"]),
         ("package/test_wheel.py", [f"python{plan.further_pythons(ROOT)[-1]}"]),
