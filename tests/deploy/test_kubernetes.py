@@ -607,10 +607,13 @@ def test_founders_that_lose_their_volumes_form_no_cluster_unasked(plane, namespa
 
 
 def test_a_stopping_node_runs_on_until_it_can_stop(plane, namespace, local):
-    """The hooks run beside real nodes. The dead node's hook shows how long a hook waits before giving up."""
+    """The hooks run beside real nodes. A hook gives up if it can ask nobody, and a dead node's asks the others."""
     release = Installation(plane, namespace, local)
     plane.install(namespace, release.values)
     pods = scheduled(plane, namespace, 3)
+    local.mount(pods[0])
+    alone = local.pre_stop(pods[0])
+    assert "has served no shard" in alone.communicate(timeout=90)[1]
     nodes = [local.start(pod) for pod in pods]
     eventually(lambda: all(local.passes(pod, "readinessProbe") for pod in pods))
     nodes[0].terminate()
@@ -618,7 +621,7 @@ def test_a_stopping_node_runs_on_until_it_can_stop(plane, namespace, local):
     dead, patient, hurried = local.pre_stop(pods[0]), local.pre_stop(pods[1]), local.pre_stop(pods[2], seconds=15)
     assert "grace period is ending: " in (said := hurried.communicate(timeout=90)[1])
     assert "would have no majority" in said
-    assert "has served no shard" in dead.communicate(timeout=90)[1]
-    assert (dead.returncode, patient.poll(), hurried.returncode) == (1, None, 1)
+    dead.communicate(timeout=90)
+    assert (alone.returncode, dead.returncode, patient.poll(), hurried.returncode) == (1, 0, None, 1)
     local.start(pods[0])
     assert patient.wait(90) == 0

@@ -26,7 +26,7 @@ OWN_CLUSTER = {
     f"{name}.md" for name in ["etcd", "etcd-migration", "installing", "keyspaces", "other-languages", "security"]
 }
 # Commands that reach other machines may run only on those of tests/deploy/hosts.py.
-OWN_CLUSTER |= {page for page, text in PAGES.items() if re.search(r"^(scp|ssh) ", text, re.MULTILINE)}
+OWN_CLUSTER |= {page for page, text in PAGES.items() if re.search(r"^(scp|ssh) |/client\.env", text, re.MULTILINE)}
 GUIDES = (
     "index.md",
     "workflows.md",
