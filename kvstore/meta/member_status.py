@@ -38,14 +38,14 @@ class Gossip(Protocol):
 def census(records: Records | None, views: Iterable[MemberView], now: float) -> list[documents.Member]:
     """List the members by name. A node without a record is included only if it is alive, as it is then joining.
 
-    If `records` is None (unavailable), list every node known to gossip, including dead and possibly removed ones,
-    except those whose name a live node has taken over.
+    Without records, because they are unavailable or the founders' are not written yet, list every node known to gossip,
+    including dead and possibly removed ones, except those whose name a live node has taken over.
     """
     known = {view.member.node: view for view in views}
     bound = [] if records is None else [member.record for member in records.members]
     rows = [_of_record(record, known.pop(record.node, None), now) for record in bound]
     live = [view for view in known.values() if not view.member.is_gone]
-    if records is None:
+    if records is None or not bound:
         taken = {view.member.name for view in live}
         unbound = [*live, *(view for view in known.values() if view.member.name not in taken)]
     else:

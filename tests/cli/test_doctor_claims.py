@@ -15,6 +15,7 @@ from kvstore.cli.diagnosis import evidence as gathering
 from kvstore.cli.diagnosis.doctor import diagnose
 from kvstore.cli.diagnosis.evidence import BAD, REMARK, WARNING, Skipped
 from kvstore.meta.replacement import Verdict
+from kvstore.placement.coordinator import Coordinator
 from kvstore.runs.backlog import Backlog
 from kvstore.testing import LocalCluster
 from kvstore.testing.polling import until
@@ -138,7 +139,10 @@ async def test_a_node_that_waits_for_its_replacement_is_not_down(monkeypatch):
 
 
 @pytest.mark.slow
-async def test_a_node_that_is_cut_off_misleads_neither_doctor_nor_status():
+@pytest.mark.parametrize("registered", [True, False], ids=["registered", "before any record"])
+async def test_a_node_that_is_cut_off_misleads_neither_doctor_nor_status(monkeypatch, registered):
+    if not registered:
+        monkeypatch.setattr(Coordinator, "_register", lambda _: asyncio.sleep(0))
     async with LocalCluster(nodes=3, **QUICK) as cluster:
         await replicated(cluster)
         await cluster.partition(["n1"], ["n2", "n3"])

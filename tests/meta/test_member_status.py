@@ -13,8 +13,10 @@ from kvstore.meta.members import Member, MemberRecord, Records
 NODE = "ab" * 16
 ALIVE, SUSPECT, DEAD, LEFT = MemberState
 BOUND = Records([Member(MemberRecord("n1", NODE, "old:1", {"zone": "old"}, "0.1"), 7)], {})
-REMOVED = Records([], {NODE: "n1"})
-NOBODY = Records([], {})
+OTHERS = [Member(MemberRecord("n2", "cd" * 16, "other:1"), 7)]
+REMOVED = Records(OTHERS, {NODE: "n1"})
+UNBOUND = Records(OTHERS, {})
+UNWRITTEN = Records([], {})
 
 
 def view(state: MemberState, *, name: str = "n1", node: str = NODE, heard: float | None = 99.5) -> MemberView:
@@ -29,23 +31,25 @@ def view(state: MemberState, *, name: str = "n1", node: str = NODE, heard: float
         (BOUND, DEAD, "dead"),
         (BOUND, LEFT, "left"),  # stopped, not removed
         (BOUND, None, "dead"),  # unknown to gossip
-        (NOBODY, ALIVE, "alive"),  # still joining
-        (NOBODY, SUSPECT, "suspect"),
-        (NOBODY, DEAD, None),
-        (NOBODY, LEFT, None),
-        (NOBODY, None, None),
+        (UNBOUND, ALIVE, "alive"),  # still joining
+        (UNBOUND, SUSPECT, "suspect"),
+        (UNBOUND, DEAD, None),
+        (UNBOUND, LEFT, None),
+        (UNBOUND, None, None),
         (REMOVED, ALIVE, None),  # it has not yet learned of its removal
         (REMOVED, LEFT, None),
         (None, ALIVE, "alive"),  # the records are unavailable, so gossip alone decides
         (None, DEAD, "dead"),
         (None, LEFT, "left"),
         (None, None, None),
+        (UNWRITTEN, ALIVE, "alive"),  # likewise in a cluster that has only just formed
+        (UNWRITTEN, DEAD, "dead"),
     ],
 )
 def test_table(records: Records | None, state: MemberState | None, reported: str | None) -> None:
     views = [] if state is None else [view(state)]
     rows = census(records, views, 100.0)
-    assert [row["state"] for row in rows] == ([] if reported is None else [reported])
+    assert [row["state"] for row in rows if row["name"] == "n1"] == ([] if reported is None else [reported])
     assert sum(count_states(rows).values()) == len(rows)
 
 
