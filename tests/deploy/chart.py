@@ -22,6 +22,12 @@ def needs(*programs):
     return pytest.mark.skipif(bool(missing), reason=f"not installed: {missing}")
 
 
+def manual(word):
+    """The commands of the one block in the chart's manual that has this word."""
+    (block,) = [one for one in (ROOT / "docs/kubernetes.md").read_text().split("```")[1::2] if word in one]
+    return block.replace("\\\n", "").strip().splitlines()
+
+
 def template(values, *, chart=CHART):
     command = ["helm", "template", "kvstore", chart, "--kubeconfig=/dev/null", "--namespace=db", "--values=-"]
     return subprocess.run(command, input=json.dumps(values), capture_output=True, text=True)

@@ -23,28 +23,38 @@ CONTROLLERS = (
     "statefulset,job,deployment,replicaset,disruption,endpointslice,serviceaccount,root-ca-cert-publisher,"
     "persistentvolume-binder"
 )
+API_SECURITY = (
+    "--tls-cert-file=node.crt --tls-private-key-file=node.key --token-auth-file=users --authorization-mode=RBAC "
+    "--service-account-key-file=node.crt --service-account-signing-key-file=node.key --service-account-issuer=test"
+)
+
+
+def write_kubeconfig(folder, url):
+    """Makes the root token that `secure_flags` wrote an administrator's, and returns it."""
+    token = (folder / "root-token").read_text()
+    (folder / "users").write_text(f"{token},tester,1,system:masters\n")
+    config = {
+        "apiVersion": "v1",
+        "kind": "Config",
+        "clusters": [{"name": "test", "cluster": {"server": url, "certificate-authority": str(folder / "ca.crt")}}],
+        "users": [{"name": "test", "user": {"token": token}}],
+        "contexts": [{"name": "test", "context": {"cluster": "test", "user": "test"}}],
+        "current-context": "test",
+    }
+    (folder / "config").write_text(json.dumps(config))
+    (folder / "config").chmod(0o600)
+    return token
 
 
 class ControlPlane(contextlib.ExitStack):
     def __init__(self, folder):
         super().__init__()
         self.folder, self.port = folder, free_port()
-        secure_flags(folder)
-        self._token = (folder / "root-token").read_text()
-        self._tls = ssl.create_default_context(cafile=folder / "ca.crt")
         self._url = f"https://127.0.0.1:{self.port}"
+        secure_flags(folder)
+        self._token = write_kubeconfig(folder, self._url)
+        self._tls = ssl.create_default_context(cafile=folder / "ca.crt")
         self._servers = []
-        (folder / "users").write_text(f"{self._token},tester,1,system:masters\n")
-        config = {
-            "apiVersion": "v1",
-            "kind": "Config",
-            "clusters": [{"name": "test", "cluster": {"server": self._url, "certificate-authority": "ca.crt"}}],
-            "users": [{"name": "test", "user": {"token": self._token}}],
-            "contexts": [{"name": "test", "context": {"cluster": "test", "user": "test"}}],
-            "current-context": "test",
-        }
-        (folder / "config").write_text(json.dumps(config))
-        (folder / "config").chmod(0o600)
         (folder / "deploy").mkdir()
         (folder / "deploy/helm").symlink_to(CHART.parent)
 
@@ -57,9 +67,7 @@ class ControlPlane(contextlib.ExitStack):
         self._serve(
             f"kube-apiserver --etcd-servers={store} --secure-port={self.port} --bind-address=127.0.0.1 --cert-dir=. "
             "--advertise-address=127.0.0.1 --endpoint-reconciler-type=none --service-cluster-ip-range=127.2.0.0/24 "
-            "--tls-cert-file=node.crt --tls-private-key-file=node.key --token-auth-file=users "
-            "--service-account-key-file=node.crt --service-account-signing-key-file=node.key "
-            "--service-account-issuer=test --authorization-mode=RBAC --disable-admission-plugins=TaintNodesByCondition "
+            f"{API_SECURITY} --disable-admission-plugins=TaintNodesByCondition "
             "--feature-gates=PodTopologyLabelsAdmission=true"
         )
         eventually(self._is_ready, seconds=180)

@@ -16,6 +16,7 @@ from kvstore.system.child_process import tie_to_parent
 from kvstore.testing.polling import eventually
 from kvstore.testing.secure import secure_flags
 from tests.deploy.chart import ZONE
+from tests.deploy.control_plane import API_SECURITY, write_kubeconfig
 
 CNI = Path("/usr/lib/cni")  # Debian's containernetworking-plugins
 PROGRAMS = (
@@ -61,7 +62,7 @@ class Kubernetes(contextlib.ExitStack):
     def start(self, images):
         """`images` is a file from `docker save`, which must include SANDBOX."""
         secure_flags(self.folder, [HUB, API_SERVICE])
-        self._write_credentials()
+        write_kubeconfig(self.folder, f"https://{HUB}:6443")
         self._make_cgroups()
         self._isolate()
         self._start_control_plane()
@@ -69,21 +70,6 @@ class Kubernetes(contextlib.ExitStack):
             self._start_node(name, number, images)
         self.wait(f"kubectl wait --for=condition=Ready node {' '.join(NODES)}")
         self._make_volumes()
-
-    def _write_credentials(self):
-        token = (self.folder / "root-token").read_text()
-        (self.folder / "users").write_text(f"{token},tester,1,system:masters\n")
-        server = {"server": f"https://{HUB}:6443", "certificate-authority": str(self.folder / "ca.crt")}
-        self._write(
-            "config",
-            apiVersion="v1",
-            kind="Config",
-            clusters=[{"name": "test", "cluster": server}],
-            users=[{"name": "test", "user": {"token": token}}],
-            contexts=[{"name": "test", "context": {"cluster": "test", "user": "test"}}],
-            **{"current-context": "test"},
-        )
-        (self.folder / "config").chmod(0o600)
 
     def _write(self, path, /, **document):
         (self.folder / path).parent.mkdir(parents=True, exist_ok=True)
@@ -114,14 +100,11 @@ class Kubernetes(contextlib.ExitStack):
         """)
 
     def _start_control_plane(self):
-        signing = "--service-account-key-file=node.crt --service-account-signing-key-file=node.key"
         self._serve("etcd", "etcd --unsafe-no-fsync")
         self._serve(
             "kube-apiserver",
-            f"kube-apiserver --etcd-servers=http://localhost:2379 --advertise-address={HUB} --cert-dir=. {signing} "
-            f"--service-cluster-ip-range={SERVICES} --tls-cert-file=node.crt --tls-private-key-file=node.key "
-            "--token-auth-file=users --service-account-issuer=test --authorization-mode=RBAC "
-            "--kubelet-preferred-address-types=InternalIP",
+            f"kube-apiserver --etcd-servers=http://localhost:2379 --advertise-address={HUB} --cert-dir=. "
+            f"--service-cluster-ip-range={SERVICES} --kubelet-preferred-address-types=InternalIP {API_SECURITY}",
         )
         self.wait("kubectl get --raw /readyz", seconds=180)
         shared = "--kubeconfig=config --secure-port=0 --leader-elect=false"

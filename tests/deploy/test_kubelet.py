@@ -11,9 +11,8 @@ from pathlib import Path
 import pytest
 
 from tests.compose.compose import BUILD_SECONDS_MAX, ROOT, engine_missing, run
-from tests.deploy.chart import needs
+from tests.deploy.chart import manual, needs
 from tests.deploy.kubelets import PROGRAMS, SANDBOX, Kubernetes
-from tests.manual.pages import BLOCK, PAGES
 
 if missing := engine_missing():
     pytest.skip(missing, allow_module_level=True)
@@ -39,10 +38,8 @@ def kubernetes(tmp_path_factory):
         yield kubernetes
 
 
-def manual(word):
-    """The commands of the one block in the manual that has this word."""
-    (block,) = [text for _, _, text in BLOCK.findall(PAGES["kubernetes.md"]) if word in text]
-    return block.replace("=IMAGE", f"={IMAGE}").splitlines()
+def installation():
+    return [command.replace("=IMAGE", f"={IMAGE}") for command in manual("make credentials")]
 
 
 def kvctl(kubernetes, command):
@@ -83,7 +80,7 @@ def assert_undisturbed(kubernetes):
 
 def test_the_chart_is_installed(kubernetes):
     kvctl_path = Path(sys.executable).with_name("kvctl")
-    kubernetes.shell("\n".join([f"export KVCTL={kvctl_path}", *manual("make credentials")]))
+    kubernetes.shell("\n".join([f"export KVCTL={kvctl_path}", *installation()]))
     await_healthy(kubernetes, 3)
     assert {member["labels"]["zone"] for member in kvctl(kubernetes, "members")} == {"a", "b", "c"}
     start_application(kubernetes)
@@ -139,6 +136,6 @@ def test_the_data_outlives_the_release(kubernetes):
     count = kvctl(kubernetes, "get counter")["value"]
     kubernetes.shell("helm uninstall kvstore -n db")
     kubernetes.shell(f"{KUBECTL} wait --for=delete pods -l app.kubernetes.io/name=kvstore --timeout=700s")
-    *_, install, status = manual("make credentials")
+    *_, install, status = installation()
     kubernetes.shell(f"{install}\n{status}")
     assert kvctl(kubernetes, "get counter")["value"] == count

@@ -21,7 +21,7 @@ import yaml
 from kvstore.testing.polling import eventually
 from kvstore.testing.ports import free_port
 from kvstore.transport.certificates import make_ca, make_node
-from tests.deploy.chart import MANIFEST, ROOT, ZONE, needs, serving
+from tests.deploy.chart import MANIFEST, ROOT, ZONE, manual, needs, serving
 from tests.deploy.control_plane import PROGRAMS, ControlPlane, fetch
 from tests.deploy.local_pods import LocalPods, address_of
 from tests.deploy.release import REFUSAL, Release, set_status
@@ -88,12 +88,6 @@ def scheduled(plane, namespace, count, name="kvstore"):
 
 def zones_of(pods):
     return sorted(MACHINES[pod["spec"]["nodeName"]] for pod in pods)
-
-
-def manual(word):
-    """The commands of the one block in the manual that has this word."""
-    (block,) = [one for one in (ROOT / "docs/kubernetes.md").read_text().split("```")[1::2] if word in one]
-    return block.replace("\\\n", "").strip().splitlines()
 
 
 def test_the_released_manifest_upgrades_to_the_new_one_and_then_to_the_chart(plane, namespace):
