@@ -200,12 +200,9 @@ class Round:
                 await self._back_up()
 
     async def _suspect_shard(self) -> tuple[int, str]:
-        """A key on the damaged page, if there is one, and its shard."""
+        """A key on the damaged page, if there is one, and the shard that it divides."""
         key = self._rng.choice(self._answers.suspects or [random_key(self._rng)]).rstrip(b"-").decode()
-        rows = [row for row in await self._data_shards() if row["start"] <= key]
-        if not rows:
-            raise RoundFailed(Outcome.NO_ANSWER, f"{self._cluster.healthy[0]} does not list the shard of {key}")
-        return max(rows, key=lambda row: row["start"])["id"], key
+        return shard_divided_by(key, await self._data_shards())
 
     async def _split(self) -> None:
         shard, key = await self._suspect_shard()
@@ -319,3 +316,13 @@ class Round:
         if "rewritten" in repairs:
             return Outcome.REWRITTEN
         return Outcome.REBUILT if repairs or self._saw_rebuild or self._result.found_by_check else Outcome.HARMLESS
+
+
+def shard_divided_by(key: str, rows: list[dict[str, Any]]) -> tuple[int, str]:
+    """The shard and the key. If an earlier round has split at that key, it is one just after it. Raises RoundFailed."""
+    shards = {row["start"]: row["id"] for row in rows}
+    while key in shards:
+        key += "0"
+    if not (starts := [start for start in shards if start < key]):
+        raise RoundFailed(Outcome.NO_ANSWER, f"the shard of {key} is not listed")
+    return shards[max(starts)], key

@@ -22,7 +22,7 @@ from jepsen.damage.inject import SECTOR_BYTES, Damage, Damager, File, Harm, rema
 from jepsen.damage.journal_blocks import map_blocks, stored_position
 from jepsen.damage.lmdb_pages import map_pages
 from jepsen.damage.outcomes import Outcome, RoundFailed
-from jepsen.damage.rounds import Result, RoundPlan
+from jepsen.damage.rounds import Result, RoundPlan, shard_divided_by
 from jepsen.damage.scrub_watch import ScrubWatch
 from kvstore.storage import records
 from kvstore.storage.errors import DirectoryLost
@@ -177,6 +177,15 @@ def test_only_a_scrub_that_began_after_the_damage_counts(running, statuses):
         assert not watch.scrubbed
         watch.see({"boot_id": boot, "disk": {"scrub": {"passes": passes}}})
     assert watch.scrubbed
+
+
+def test_a_round_never_splits_where_an_earlier_one_has():
+    rows = [{"id": 3, "start": ""}, {"id": 4, "start": "key/5"}, {"id": 5, "start": "key/50"}]
+    assert shard_divided_by("key/4", rows) == (3, "key/4")
+    assert shard_divided_by("key/5", rows[:2]) == (4, "key/50")
+    assert shard_divided_by("key/5", rows) == (5, "key/500")
+    with pytest.raises(RoundFailed, match="the shard of key/4 is not listed"):
+        shard_divided_by("key/4", rows[1:])
 
 
 async def test_a_round_fails_if_the_shards_cannot_be_listed(tmp_path):
