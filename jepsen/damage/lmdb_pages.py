@@ -18,6 +18,8 @@ from jepsen.damage.blocks import Block, Kind, Part
 _PAGE = struct.Struct("<Q2xHHH")
 _NODE = struct.Struct("<IHH")
 _META = struct.Struct("<16xII16x" + "I36xQ" + "32xQQ" + "QQ")
+# In a meta page. Only this parser reads it, to notice lost records. A node would never repair it, so it is not damaged.
+RECORD_COUNT = range(120, 128)
 _MAGIC, _VERSION = 0xBEEFC0DE, 1
 _BRANCH, _LEAF, _OVERFLOW = 1, 2, 4
 _IN_OVERFLOW = 1
@@ -63,7 +65,8 @@ class _Walk:
             metas.append(meta)
             page = self._add(Kind.META, number)
             page.use(Part.HEADER, 0, _PAGE.size)
-            page.use(Part.VALUE, _PAGE.size, _META.size)
+            page.use(Part.VALUE, _PAGE.size, RECORD_COUNT.start)
+            page.use(Part.VALUE, RECORD_COUNT.stop, _META.size)
         if metas:
             _, free_root, main_root, count, last = max(metas)
             for root, is_main in ((free_root, False), (main_root, True)):

@@ -310,14 +310,21 @@ def _check_stamp(folder: Path, stamp: str, part: str, map_bytes: int) -> None:
 
 
 def _is_unfinished(folder: Path, map_bytes: int) -> bool:
-    """Whether an interrupted creation has left this environment, which then holds nothing but the directory id."""
+    """Whether an interrupted creation has left this environment, which then holds nothing but the directory id.
+
+    Invariant: nothing relies on LMDB's count of records, which no check covers.
+    """
     names = set(os.listdir(folder))
     if names - {DATA_FILE, LOCK_FILE}:
         return False
     if DATA_FILE not in names:
         return True
     with open_environment(folder, map_bytes=map_bytes) as environment:
-        return environment.stat()["entries"] <= 1
+        try:
+            with environment.begin() as txn, txn.cursor() as cursor:
+                return not (cursor.first() and cursor.next())
+        except lmdb.Error:
+            return False
 
 
 def _create(path: Path, map_bytes: int) -> str:

@@ -8,6 +8,7 @@ import shutil
 import lmdb
 import pytest
 
+from jepsen.damage.lmdb_pages import RECORD_COUNT
 from kvstore.base.clock import SystemClock
 from kvstore.base.errors import DamagedRecord, StartedTooEarly, StartRefused
 from kvstore.meta.policy import Policy
@@ -19,7 +20,8 @@ from kvstore.recovery.survey import NotUsable
 from kvstore.storage import lost_copies
 from kvstore.storage.directory import FORMAT_VERSION, DataDirectory
 from kvstore.storage.errors import DirectoryLost
-from kvstore.storage.lmdb_env import load_failure
+from kvstore.storage.lmdb_env import load_failure, open_environment
+from kvstore.storage.lmdb_pages import PageFile
 from kvstore.storage.log.store import LmdbLogStore
 from kvstore.storage.protocol import NodeIdentity
 from kvstore.storage.suspect_marker import SuspectMarker
@@ -90,6 +92,27 @@ async def test_a_journal_is_not_deleted_as_unfinished(data):
     with pytest.raises(DirectoryLost):
         stored_identity(data)
     assert (data / "log/journal-0").exists()
+
+
+async def test_a_damaged_record_count_neither_hides_records_nor_gets_them_deleted(data):
+    shutil.rmtree(data / "state")
+    for name in ("FORMAT", *data.glob("log/journal-*")):
+        (data / name).unlink()
+    records = records_of(data / "log")
+    with PageFile(data / "log/data.mdb") as file:
+        page_bytes = file.checked_meta().page_bytes
+    with (data / "log/data.mdb").open("r+b") as file:
+        for page in (0, 1):
+            file.seek(page * page_bytes + RECORD_COUNT.start)
+            file.write(bytes(len(RECORD_COUNT)))
+    with pytest.raises(DirectoryLost):
+        stored_identity(data)
+    assert records_of(data / "log") == records
+
+
+def records_of(folder):
+    with open_environment(folder, map_bytes=MAP_BYTES) as environment, environment.begin() as txn:
+        return list(txn.cursor())
 
 
 def mount_point(folder, *names):
