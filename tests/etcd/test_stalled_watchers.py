@@ -11,6 +11,7 @@ import pytest
 
 from kvstore.base.limits import STREAM_PROTOCOL
 from kvstore.base.memory import BUDGET_BYTES_MIN
+from kvstore.testing.polling import eventually
 from kvstore.wire.stream import Hello, Watch, encode
 from tests.etcd.clients import GrpcClient
 from tests.etcd.servers import EtcdCluster
@@ -73,7 +74,8 @@ def test_stalled_watchers_make_room(kind):
                 for reader in readers:
                     read_value(reader)
                 assert memory.responses.used <= memory.responses.total
-            assert metrics.connections_cut > 0
+            eventually(lambda: metrics.connections_cut > 0, seconds=10)  # the readers may be ahead of the others
+            assert memory.responses.used <= memory.responses.total
         deadline = time.monotonic() + 30
         pools = {name: pool for name, pool in memory.pools.items() if pool is not memory.stored_results}
         while held := {name: pool.used for name, pool in pools.items() if pool.used}:
