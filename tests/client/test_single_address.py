@@ -16,6 +16,7 @@ import pytest
 from jepsen.sim.loop import simulated
 from kvstore.base.errors import Timeout
 from kvstore.client import Client, Overloaded, Unavailable
+from kvstore.client.dispatch import dispatcher
 from kvstore.client.network.link import DIAL_PATIENCE_SECONDS
 from kvstore.router import relay
 from kvstore.router.forward import Forwarder
@@ -86,6 +87,8 @@ async def test_lost_answers_and_overload_on_the_hop(monkeypatch: pytest.MonkeyPa
         with pytest.raises(Timeout):  # not "failed": the leader got it
             await kv.put("a", "2", timeout=0.2)
         monkeypatch.setattr(relay, "FRAME_BYTES", 1 << 40)  # no frame fits into the pool
+        # A retry that is in flight at the deadline has an unknown outcome, so none may begin.
+        monkeypatch.setattr(dispatcher, "backoff_seconds", lambda *_: 60.0)
         with pytest.raises(Overloaded):
             await kv.put("a", "3", timeout=1)
 
