@@ -11,6 +11,8 @@ from pathlib import Path
 import pytest
 import yaml
 
+from tests.manual.pages import BLOCK, PAGES
+
 ROOT = Path(__file__).parents[2]
 CHART = ROOT / "deploy/helm/kvstore"
 MANIFEST = ROOT / "deploy/kubernetes/kvstore.yaml"
@@ -24,7 +26,7 @@ def needs(*programs):
 
 def manual(word):
     """The commands of the one block in the chart's manual that has this word."""
-    (block,) = [one for one in (ROOT / "docs/kubernetes.md").read_text().split("```")[1::2] if word in one]
+    (block,) = [code for *_, code in BLOCK.findall(PAGES["kubernetes.md"]) if word in code]
     return block.replace("\\\n", "").strip().splitlines()
 
 
