@@ -20,6 +20,7 @@ from kvstore.base.memory import Memory
 from kvstore.cli.backups.backup import NICENESS, RATE_MIB
 from kvstore.cli.server.host_memory import parse_size
 from kvstore.host.backup import OPEN_MAX
+from kvstore.state.history import SPANS_PER_LIMIT
 from kvstore.storage.directory import FORMAT_VERSION, FORMAT_VERSION_AT_REST
 
 UNITS = {"KiB": KIB, "MiB": MIB, "GiB": GIB}
@@ -39,6 +40,7 @@ FIGURES = [
     ("docs/limits.md", "delete", limits.DELETE_RANGE_KEYS_MAX),
     ("docs/limits.md", "timeout", limits.DEADLINE_MS_MAX),
     ("docs/limits.md", "retry", limits.SESSION_WINDOW_MS),
+    ("docs/limits.md", "drops changes", 1_000 * limits.HISTORY_SECONDS_DEFAULT / SPANS_PER_LIMIT),
     ("docs/upgrades.md", "directory.*format", FORMAT_VERSION),
     ("docs/upgrades.md", "clean stop", FORMAT_VERSION_AT_REST),
     ("docs/health.md", "A disk is .*full", disk_space.FLOOR_BYTES),
