@@ -9,7 +9,7 @@ import asyncio
 
 import pytest
 
-from kvstore.base.errors import Conflict, NotFound
+from kvstore.base.errors import Conflict, LeaseNotFound, NotFound
 from kvstore.base.ids import META_SHARD
 from kvstore.client import Client
 from kvstore.testing import LocalCluster
@@ -40,6 +40,21 @@ async def test_a_keyspace_is_used_at_once_through_any_node_and_kept_apart() -> N
         (row,) = rows_of(cluster, "orders").values()
         assert {place["node"] for place in row["replicas"]} == set(cluster.nodes)
         assert (row["start"], row["end"]) == ("", "")
+
+
+async def test_transactions_snapshots_and_leases_stay_within_their_keyspace():
+    async with running() as (cluster, _), cluster.client() as default:
+        await create(cluster, "orders", through="n1")
+        lease = await default.grant_lease(600)
+        await default.put("k", b"default", lease=lease)
+        async with cluster.client(keyspace="orders") as orders:
+            assert await orders.transact(lambda txn: txn.get("k")) is None
+            async with orders.snapshot() as view:
+                assert await view.get("k") is None
+            with pytest.raises(LeaseNotFound):
+                await orders.put("k", b"orders", lease=lease)
+            await orders.revoke_lease(lease)
+        assert await default.get("k") == b"default"
 
 
 async def test_a_node_without_the_record_knows_it_at_once_and_one_that_comes_later_soon() -> None:
