@@ -13,7 +13,7 @@ from kvstore.backup.location import open_store
 from kvstore.testing import ThreadedCluster
 from kvstore.testing.polling import eventually
 from kvstore.transport.certificates import make_ca, make_node
-from tests.manual.pages import PAGES
+from tests.manual.pages import BLOCK, PAGES
 from tests.manual.steps import surroundings
 
 TOKEN = "root-token-for-tests"
@@ -28,8 +28,8 @@ def has_cut_after(folder, seconds):
 
 @pytest.mark.slow
 def test_a_deleted_prefix_comes_back_from_each_source(tmp_path):
-    runbook = PAGES["runbooks/deleted-keys.md"]
-    keep, find, from_history, from_archive, from_backup = runbook.replace("/backups/", "").split("```")[1::2]
+    runbook = PAGES["runbooks/deleted-keys.md"].replace("/backups/", "")
+    keep, find, from_history, from_archive, from_backup = (code for _, _, code in BLOCK.findall(runbook))
     ca = make_ca()
     node = make_node(ca, "node", ["127.0.0.1"])
     files = {"tls_ca": ca.cert, "tls_cert": node.cert, "tls_key": node.key}
