@@ -1,3 +1,3 @@
 """kvstore: a sharded, strongly consistent, Raft-replicated key-value store."""
 
-__version__ = "0.6.0"
+__version__ = "0.7.0"
