@@ -10,6 +10,7 @@ from typing import Any
 
 from msgspec.structs import replace
 
+from kvstore import __version__
 from kvstore.admin.event_log import Kind, Level
 from kvstore.base.documents import Event
 from kvstore.base.errors import Unavailable
@@ -133,7 +134,7 @@ class SampleCluster:
                 "state": self.states.get(name, "alive"),
                 "incarnation": 3_000_000,
                 "labels": {"zone": "abc"[number % 3]},
-                "version": "0.1.0",
+                "version": __version__,
                 "round_trip_ms": 0.31 + number / 10 if number else None,
                 "state_age_ms": 93_784_000,
                 "heard_age_ms": 412,
@@ -169,11 +170,11 @@ class SampleCluster:
         return {name: None if name in self.down else self._pulse(name) for name in self.names}
 
     def _pulse(self, name: str) -> dict[str, Any]:
-        led = [self.loads[route.id] for route in self.routes if route.leader == name]
+        led = [(route.id, *self.loads[route.id]) for route in self.routes if route.leader == name]
         swing = self.rng.uniform(0.9, 1.1)
         reads, writes = self.totals[name]
-        reads += int(sum(one for one, _ in led) * swing)
-        writes += int(sum(other for _, other in led) * swing)
+        reads += int(sum(one for _, one, _ in led) * swing)
+        writes += int(sum(other for _, _, other in led) * swing)
         self.totals[name] = reads, writes
         for number, count in ((4, 40), (5, 300), (6, 60), (7, self.rng.randrange(9)), (8, self.rng.randrange(2))):
             self.commits[name][number] += count
@@ -183,9 +184,10 @@ class SampleCluster:
             "at_ms": self.looks * 1_000,
             "clock_ms": self.clocks.get(name, 0),
             "uptime_ms": 93_784_000 + self.looks * 1_000,
-            "version": "0.1.0",
+            "version": __version__,
             "reads": reads,
             "writes": writes,
+            "loads": led,
             "leaders": len(led),
             "replicas": 0,
             "commit": list(self.commits[name]),

@@ -83,14 +83,14 @@ async def test_a_page_gets_hello_map_and_beats(start: Serve) -> None:
 
     def pulses() -> dict[str, Any]:
         at = next(seconds)
-        return {N1: pulse(at, operations=at * 100), N2: None}
+        return {N1: pulse(at, operations=at * 100) | {"loads": [[3, 5, 6]]}, N2: None}
 
     api.admin.observation.take_pulses = pulses
     api.admin.observation.taken = {
         "driver": "n1",
         "ready": True,
         "nodes": {N1: {"draining": True, "disk_full": False, "capacity_bytes": 100, "used_bytes": 40}},
-        "shards": {"id": [3, 1], "data_bytes": [7, 1], "reads": [5, 1], "writes": [6, 1]},
+        "shards": {"id": [3, 1], "data_bytes": [7, 1], "reads": [1, 1], "writes": [1, 1]},
         "operators": [{"id": 1}],
     }
     async with looking(api) as stream:
@@ -265,9 +265,8 @@ def test_histograms_add_up() -> None:
 
 def test_heat_is_in_the_maps_order() -> None:
     census = {"shards": {"id": [4, 2], "data_bytes": [40, 20], "reads": [1, 2], "writes": [3, 4]}}
-    old = {"boot": "a node of version 0.3"}
-    assert heat([2, 3, 4], census, [old]) == {"data_bytes": [20, 0, 40], "reads": [2, 0, 1], "writes": [4, 0, 3]}
-    assert heat([2, 3, 4], census, [old, {"loads": [[2, 8, 9]]}])["writes"] == [9, 0, 3]
+    pulses = [{"loads": [[4, 1, 3], [2, 2, 4]]}]
+    assert heat([2, 3, 4], census, pulses) == {"data_bytes": [20, 0, 40], "reads": [2, 0, 1], "writes": [4, 0, 3]}
 
 
 def test_loads_come_from_the_leaders_that_answer() -> None:

@@ -1,5 +1,6 @@
 """How `kvctl status` and `kvstore dev` combine the nodes' statuses."""
 
+from kvstore import __version__
 from kvstore.cli.cluster_status import NodeView, changes, node_view, shard_views
 from tests.cli.sample_documents import replica, status
 
@@ -15,7 +16,7 @@ def down(name: str) -> NodeView:
 
 def test_a_view_shows_the_status() -> None:
     view = node("n1", (3, "leader", 3), (2, "leader", 3), (1, "follower", 3))
-    assert (view.name, view.uptime_seconds, view.version, view.leads) == ("n1", 1.5, "0.2.0", [2, 3])
+    assert (view.name, view.uptime_seconds, view.version, view.leads) == ("n1", 1.5, __version__, [2, 3])
     assert [one["applied"] for one in view.replicas] == [7, 7, 7]
 
 

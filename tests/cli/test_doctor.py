@@ -13,6 +13,7 @@ from typing import Any
 import msgspec
 import pytest
 
+from kvstore import __version__
 from kvstore.admin.health import state_of
 from kvstore.api.dashboard.standing import Trouble
 from kvstore.base.health import Ailment, HealthRecord, Reason
@@ -204,7 +205,7 @@ def test_top_names_all_that_wants_a_look_though_every_shard_serves(rows: int) ->
         "  ! the disk of n3 has 10.0 GiB left",
         "  ! the event loop of n1 stalls for 900 ms",
         "  ! there is no placement driver",
-        "  ! versions are mixed: 0.1.0 on n1, n3; 9 on n2",
+        f"  ! versions are mixed: {__version__} on n1, n3; 9 on n2",
     ]
 
 

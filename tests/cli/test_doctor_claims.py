@@ -22,8 +22,8 @@ from kvstore.testing.polling import until
 from tests.api.sample_cluster import SampleCluster
 from tests.cli.clusters import settled
 from tests.cli.conftest import Kvctl, endpoints_of, on_loop, three_nodes
-from tests.cli.doctor import checks, damage, disk, evidence, meta_on, observe, row, shown
-from tests.cli.sample_documents import replica, status
+from tests.cli.doctor import checks, damage, evidence, meta_on, observe, row, shown
+from tests.cli.sample_documents import disk, replica, status
 from tests.node.members import QUICK, lose, replicated
 
 

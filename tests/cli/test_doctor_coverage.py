@@ -12,8 +12,8 @@ from kvstore.base.metrics import Metrics
 from kvstore.cli.diagnosis.doctor import diagnose, summary
 from kvstore.cli.diagnosis.evidence import BAD, REMARK, WARNING, Skipped
 from tests.api.sample_cluster import SampleCluster
-from tests.cli.doctor import THROTTLED, checks, damage, disk, evidence, row
-from tests.cli.sample_documents import replica, status
+from tests.cli.doctor import THROTTLED, checks, damage, evidence, row
+from tests.cli.sample_documents import disk, replica, status
 
 DAY = 86_400
 STANDBY = {"problem": None, "lag_limit_seconds": 300, "keyspaces": [{"name": "default", "lag_seconds": 301}]}

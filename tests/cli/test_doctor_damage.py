@@ -13,8 +13,8 @@ from kvstore.cli.diagnosis.evidence import BAD, REMARK, WARNING
 from kvstore.testing.polling import eventually
 from tests.api.sample_cluster import SampleCluster
 from tests.cli.conftest import Kvctl, endpoints_of, on_loop, three_nodes
-from tests.cli.doctor import checks, damage, disk, evidence, meta_on
-from tests.cli.sample_documents import replica, status
+from tests.cli.doctor import checks, damage, evidence, meta_on
+from tests.cli.sample_documents import disk, replica, status
 
 
 def seen(*, nodes=3, down=(), at_ms=1_000, **disks):
@@ -88,7 +88,8 @@ def test_two_damaged_replicas_stop_their_shard():
     assert "restart n1, n2" in finding.next[0] and "docs/runbooks/lost-majority.md" in finding.next[-1]
     found.statuses = {"n3": status(replica(role="leader"))}  # so both are about to be rebuilt
     assert "damaged_quorum" not in dict(checks(found))
-    found.statuses |= {name: status(replica(problem="damaged data on disk")) for name in ("n1", "n2")}
+    waiting = disk(damage("waiting", detail=""))
+    found.statuses |= {name: status(replica(problem="damaged data on disk"), disk=waiting) for name in ("n1", "n2")}
     assert "damaged_quorum" in dict(checks(found))  # an idle leader has not noticed yet
     found.statuses["n1"]["shards"][0]["witness"] = True
     assert "damaged_quorum" not in dict(checks(found))
@@ -103,7 +104,7 @@ def test_a_shard_that_was_split_off_a_witness_lacks_its_vote():
     found = seen(down=["n3"], n1=disk(damage("waiting")))
     witness = replica(problem="damaged data on disk", witness=True, commit=999_999)
     found.statuses = {
-        "n1": status(witness, replica(3, applied=0)),
+        "n1": status(witness, replica(3, applied=0), disk=disk(damage("waiting", detail=""))),
         "n2": status(replica(2, role="leader"), replica(3, role="leader")),
     }
     assert only("damaged_quorum", found).what == "shard 3 can't be read or written: damaged on n1, and down on n3"
@@ -114,6 +115,7 @@ def test_the_meta_group_can_stop_too():
     found = seen(n1=disk(damage("waiting", 1)))
     found.meta = meta_on("n1", "n2", "n3")
     found.statuses = {name: status(replica(1, leader=None, damaged=name == "n2")) for name in ("n1", "n2", "n3")}
+    found.statuses["n1"]["disk"] = disk(damage("waiting", 1, detail=""))
     assert only("damaged_quorum", found).what == "shard 1 can't be read or written: damaged on n1, n2"
     assert "no_leader" not in dict(checks(found))
 

@@ -16,8 +16,8 @@ from kvstore.remote.failure import CommandFailed
 from kvstore.remote.rest import document_of
 from tests.api.fake_admin import OPERATOR
 from tests.cli.conftest import Kvctl
-from tests.cli.doctor import damage, disk, evidence
-from tests.cli.sample_documents import replica, status
+from tests.cli.doctor import damage, evidence
+from tests.cli.sample_documents import disk, health, replica, status
 from tests.transport.listening import listen
 
 LATER = OPERATOR | {"state": "postponed", "priority": 3}
@@ -53,11 +53,11 @@ def test_doctor_diagnoses_every_status_that_is_accepted():
     whole = status(
         replica(witness=False),
         disk=disk(damage("waiting", detail="a key")),
-        health={"certificate_seconds": {"node": 5.0}, "recent": counts, "reasons": [{"kind": "clock", "text": "off"}]},
+        health=health(certificate_seconds={"node": 5.0}, recent=counts, reasons=[{"kind": "clock", "text": "off"}]),
         memory={
             "budget_bytes": 9,
             "used_bytes": 10,
-            "pools": {"leases": {"used_bytes": 1, "size_bytes": 2, "shed": 1}},
+            "pools": {"leases": {"used_bytes": 1, "size_bytes": 2, "available_bytes": 2, "shed": 1}},
         },
         store_time={"ahead_ms": 99_000, "behind_ms": 0},
         recovery_reports=[{"file": "r", "unrepaired": 1, "kinds": ["k"], "shards": [2]}],

@@ -6,6 +6,7 @@ the `msgpack` package and nothing from kvstore.
 
 from __future__ import annotations
 
+import asyncio
 import random
 import re
 from dataclasses import fields
@@ -259,9 +260,11 @@ class TinyClient:
             await self.go(reply[7][0])
 
     async def go(self, route: list[Any]) -> None:
-        """Switch to the leader named in the route."""
+        """Switch to the leader named in the route. While the node knows none, wait and ask it again."""
         self.route = route
-        if route[8] != self.address:
+        if route[8] is None:
+            await asyncio.sleep(0.02)
+        elif route[8] != self.address:
             self.address = route[8]
             if self.socket is not None:
                 await self.socket.close()
