@@ -16,6 +16,7 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
+from kvstore.base.decoding import decode_text as decode_text
 from kvstore.base.limits import KIB, MIB
 
 BOM = "\ufeff"
@@ -71,16 +72,6 @@ def read_bounded(path: Path, limit: int) -> bytes:
     if len(data) > limit:
         raise ValueError(f"the file is larger than {limit:,} bytes")
     return data
-
-
-def decode_text(data: bytes) -> str:
-    """A whole file as text, without a BOM and with LF line ends. Raises ValueError."""
-    encoding = detect_encoding(data)
-    text = re.sub(r"\r\r\n|\r\n?", "\n", data.decode(encoding, _ERROR_HANDLER).lstrip(BOM))
-    if UNDECODABLE in text:
-        line = text.count("\n", 0, text.index(UNDECODABLE)) + 1
-        raise ValueError(f"line {line} is not valid {encoding.upper()}; save the file as UTF-8")
-    return text
 
 
 class _Peeked(io.RawIOBase):

@@ -14,8 +14,9 @@ from kvstore.base.config import NodeConfig
 from kvstore.base.errors import StartRefused
 from kvstore.base.limits import GIB, MIB
 from kvstore.cli.server import host_memory
-from kvstore.cli.server.host_memory import available_bytes, parse_size
+from kvstore.cli.server.host_memory import available_bytes
 from kvstore.cli.server.settings import resolve
+from kvstore.cli.sizes import parse_size
 from kvstore.client import Put
 from kvstore.supervisor.host_plan import plan_host
 from kvstore.system import allocator

@@ -5,7 +5,8 @@ import random
 
 import pytest
 
-from kvstore.cli.admin.keyspaces import parse_size, state_of
+from kvstore.cli.admin.keyspaces import state_of
+from kvstore.cli.sizes import parse_size
 from tests.cli.conftest import Kvctl, endpoints_of, three_nodes
 
 

@@ -12,8 +12,8 @@ import yaml
 
 from kvstore import __version__
 from kvstore.base.limits import GIB, MIB
-from kvstore.cli.server.host_memory import parse_size
 from kvstore.cli.server.settings import SETTINGS
+from kvstore.cli.sizes import parse_size
 from kvstore.testing.secure import secure_flags
 from tests.deploy.chart import CHART, MANIFEST, ROOT, ZONE, needs, render, serving, template
 

@@ -16,12 +16,13 @@ from typing import TypeVar
 import click
 import msgspec
 
+from kvstore.base.decoding import decode_text
 from kvstore.base.ids import recovered_id
 from kvstore.base.limits import MIB
 from kvstore.cli.confirm import confirm
 from kvstore.cli.render import note, print_json, warn
 from kvstore.cli.target import Target, kvctl_command
-from kvstore.cli.text_input import decode_text, read_bounded
+from kvstore.cli.text_input import read_bounded
 from kvstore.recovery.carry_out import carry_out, check_plan
 from kvstore.recovery.findings import Finding, read_report, report_paths, time_text
 from kvstore.recovery.inspection import inspected_node

@@ -21,6 +21,7 @@ import msgspec
 from cryptography import x509
 
 from kvstore.backup.encryption import InvalidKeyFile, Keys
+from kvstore.base.decoding import decode_text
 from kvstore.base.limits import MIB
 from kvstore.cli.deploy import contents, node_settings
 from kvstore.cli.deploy.contents import ENCRYPTION_KEY, Files, Secrets
@@ -36,7 +37,7 @@ from kvstore.cli.deploy.description import (
 )
 from kvstore.cli.server.root_token_file import read_root_tokens
 from kvstore.cli.server.secret_file import read_secrets
-from kvstore.cli.text_input import decode_text, read_bounded
+from kvstore.cli.text_input import read_bounded
 from kvstore.system.private_files import create_private, make_private_directory
 from kvstore.transport.certificates import KeyPair, Validity, hosts_of, make_ca, make_node, validity_of
 

@@ -11,6 +11,7 @@ import msgspec
 
 from kvstore import operations as ops
 from kvstore.api.rest.txn_document import JSON_DOCUMENT, done_document, txn_of
+from kvstore.base.decoding import decode_text
 from kvstore.base.errors import Invalid, TooLarge
 from kvstore.base.limits import KIB, REQUEST_BYTES_MAX, Limits
 from kvstore.base.long_work import finish
@@ -19,7 +20,6 @@ from kvstore.cli.keys.data import fence_option
 from kvstore.cli.records import readable
 from kvstore.cli.render import print_json
 from kvstore.cli.target import Target, kvctl_command
-from kvstore.cli.text_input import decode_text
 from kvstore.operations.batches import Fence, fenced, unfenced
 from kvstore.remote import failure
 from kvstore.remote.failure import CommandFailed

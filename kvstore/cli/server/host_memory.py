@@ -6,27 +6,17 @@ Invariant: a derived budget leaves room for the page cache, which counts towards
 from __future__ import annotations
 
 import os
-import re
 from collections.abc import Callable
-from decimal import Decimal
 from pathlib import Path
 
 from kvstore.base.errors import StartRefused
 from kvstore.base.limits import MIB
 from kvstore.base.memory import BUDGET_BYTES_DEFAULT, BUDGET_BYTES_MIN
+from kvstore.cli.sizes import parse_size as parse_size
 from kvstore.system import cgroups
 
 CGROUP_PART = 0.75
 MACHINE_PART = 0.5  # other programs run there too
-_SIZE = re.compile(r"([0-9]{1,18}(?:\.[0-9]{1,6})?) ?(?:([KMGT])(I?))?B?")
-
-
-def parse_size(raw: object) -> int:
-    """Bytes, or a number with a unit: GiB and Gi are binary, GB and G decimal. Raises ValueError."""
-    if (match := _SIZE.fullmatch(str(raw).upper())) is None:
-        raise ValueError(f"{raw!r} is not a size, such as 512MiB or 2GiB")
-    power = "KMGT".index(match[2]) + 1 if match[2] else 0
-    return int(Decimal(match[1]) * (1024 if match[3] else 1000) ** power)
 
 
 def node_budget(given: int | None, processes: int, warn: Callable[[str], None]) -> int:

@@ -13,10 +13,11 @@ from typing import TYPE_CHECKING
 
 import msgspec
 
+from kvstore.base.decoding import decode_text
 from kvstore.base.errors import KVError, Overloaded, Timeout, Unavailable
 from kvstore.base.limits import MIB
 from kvstore.base.policy_document import PolicyDocument
-from kvstore.cli.text_input import decode_text, read_bounded
+from kvstore.cli.text_input import read_bounded
 
 if TYPE_CHECKING:
     from kvstore.node import Node

@@ -7,8 +7,9 @@ import re
 from collections.abc import Callable, Sequence
 from pathlib import Path
 
+from kvstore.base.decoding import decode_text
 from kvstore.base.limits import MIB
-from kvstore.cli.text_input import decode_text, read_bounded
+from kvstore.cli.text_input import read_bounded
 
 log = logging.getLogger("kvstore.serve")
 

@@ -11,10 +11,11 @@ from typing import Any
 
 import click
 
+from kvstore.base.decoding import decode_text
 from kvstore.base.limits import KIB
 from kvstore.cli.keys.data import KEY
 from kvstore.cli.target import parse_endpoints
-from kvstore.cli.text_input import decode_text, read_bounded
+from kvstore.cli.text_input import read_bounded
 from kvstore.wire.trust import client_context
 
 
