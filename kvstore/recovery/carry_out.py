@@ -18,7 +18,7 @@ from collections.abc import Callable, Sequence
 
 import msgspec
 
-from kvstore.base.errors import DamagedRecord
+from kvstore.base.errors import DamagedRecord, StartRefused
 from kvstore.base.ids import META_SHARD
 from kvstore.base.shards import Replica, ReplicaRole, ShardDescriptor
 from kvstore.meta import keyspaces, shard_ids
@@ -62,6 +62,10 @@ async def carry_out(node: StoppedNode, plan: RecoveryPlan) -> list[ShardPlan]:
     failed."""
     identity, found = node.identity, check_plan(node, plan)
     own = [shard for shard in plan.shards if identity.node in shard.fates]
+    try:
+        node.raise_format()
+    except StartRefused as error:
+        raise NotUsable(str(error)) from None
     if plan.findings:
         try:
             save_report(node.path, Report(plan.new_cluster, plan.findings))

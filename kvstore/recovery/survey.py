@@ -8,7 +8,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import os
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Callable
 from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
@@ -96,6 +96,7 @@ class StoppedNode:
     log: LmdbLogStore
     state: LmdbStateStore
     failed: asyncio.Future[BaseException]  # resolves if a write fails
+    raise_format: Callable[[], None]  # call it before the first write; raises StartRefused
     rewritten: tuple[str, ...] = ()  # for each file that was rewritten, what was wrong with it
 
 
@@ -138,6 +139,7 @@ async def stopped_node(path: Path) -> AsyncIterator[StoppedNode]:
             stack.callback(log.close)
             state = LmdbStateStore.open_in(directory, loop=loop, on_fatal=on_fatal)
             stack.callback(state.close)
+            directory.guard_rewrites()
             identity = log.node_identity()
         except DirectoryLost as error:
             raise _lost(error) from None
@@ -146,7 +148,7 @@ async def stopped_node(path: Path) -> AsyncIterator[StoppedNode]:
         if identity is None or not identity.cluster:
             raise NotUsable(f"{path} belongs to a node that never joined a cluster")
         rewritten = tuple(f"{one.file}: {one.reason}" for one in directory.rewrites)
-        yield StoppedNode(path, identity, log, state, failed, rewritten)
+        yield StoppedNode(path, identity, log, state, failed, directory.raise_format, rewritten)
 
 
 def survey(node: StoppedNode) -> NodeSurvey:

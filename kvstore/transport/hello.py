@@ -28,8 +28,10 @@ import aiohttp
 import msgspec
 from aiohttp import WSMsgType, web
 
+from kvstore import __version__
 from kvstore.base.cluster_secrets import accepts_unsigned, signing_secret
 from kvstore.base.limits import PEER_PROTOCOL
+from kvstore.base.versions import PREVIOUS, ClusterVersion
 from kvstore.transport.protocol import PeerHello
 from kvstore.wire.channel import Channel, ChannelClosed, TextMessage, as_channel
 
@@ -52,7 +54,7 @@ class Fault(IntEnum):
 
     CLUSTER_MISMATCH = 4001  # the peer belongs to another cluster
     NODE_MISMATCH = 4002  # another node answers at this address
-    PROTOCOL_MISMATCH = 4003  # the peer speaks another version
+    PROTOCOL_MISMATCH = 4003  # the peer speaks another version, or its release is too old
     SECRET_MISMATCH = 4004  # the proof matches no accepted secret
     OWN_NODE = 4005  # connected to itself, or to a node with a copy of its data directory
     MALFORMED = 4006  # not a hello, or not a frame
@@ -84,6 +86,8 @@ class Identity:
     boot: str
     address: str = ""  # HOST:PORT, for diagnostics
     wall_ms: Callable[[], int] = field(default=lambda: 0, compare=False)  # the clock reported to peers
+    # Decides which releases may connect. The default admits all, as gossip must: an outdated node finds out through it.
+    cluster_version: ClusterVersion = field(default_factory=lambda: ClusterVersion(PREVIOUS), compare=False)
 
 
 class _Version(msgspec.Struct, array_like=True):
@@ -101,6 +105,7 @@ class _Greeting(msgspec.Struct, array_like=True):
     nonce: bytes
     address: str = ""  # fields are only added here, with a default: older nodes skip them
     wall_ms: int = 0
+    release: str = ""
 
 
 _encode = msgspec.msgpack.Encoder().encode
@@ -121,6 +126,7 @@ def encode_greeting(hello: PeerHello, purpose: Purpose, nonce: bytes) -> bytes:
             nonce,
             hello.address,
             hello.wall_ms,
+            hello.release,
         )
     )
 
@@ -149,12 +155,13 @@ def decode_greeting(data: bytes) -> tuple[PeerHello, Purpose]:
         protocol=greeting.protocol,
         address=greeting.address,
         wall_ms=greeting.wall_ms,
+        release=greeting.release,
     )
     return hello, greeting.purpose
 
 
 def check_hello(hello: PeerHello, identity: Identity, *, expected: str) -> None:
-    """Check that the peer is in our cluster and both node ids match. `expected` "" = any. Raises HelloError."""
+    """Check the peer's cluster and release, and both node ids. `expected` "" = any. Raises HelloError."""
     if hello.cluster != identity.cluster:
         raise HelloError(Fault.CLUSTER_MISMATCH, "the two nodes belong to different clusters")
     if hello.node == identity.node:
@@ -168,6 +175,11 @@ def check_hello(hello: PeerHello, identity: Identity, *, expected: str) -> None:
         raise HelloError(Fault.NODE_MISMATCH, f"expected node {expected}, found {hello.node}"[:100])
     if hello.to_node and hello.to_node != identity.node:
         raise HelloError(Fault.NODE_MISMATCH, f"addressed to node {hello.to_node}, but this is {identity.node}"[:100])
+    if not (version := identity.cluster_version).admits(hello.release):
+        raise HelloError(
+            Fault.PROTOCOL_MISMATCH,
+            f"every member must run {version.required} or later (the cluster version is {version.text})",
+        )
 
 
 def prove(secret: bytes, role: bytes, dialer: bytes, listener: bytes) -> bytes:
@@ -284,6 +296,7 @@ def _hello(identity: Identity, *, to_node: str) -> PeerHello:
         protocol=PEER_PROTOCOL,
         address=identity.address,
         wall_ms=identity.wall_ms(),
+        release=__version__,
     )
 
 

@@ -37,6 +37,7 @@ class PeerHello:
     protocol: int
     address: str = ""  # the sender's advertised HOST:PORT
     wall_ms: int = 0  # the sender's wall clock; 0 = not reported
+    release: str = ""  # the sender's version; 0.6.0 and earlier send none
 
 
 class PeerHandler(Protocol):
@@ -88,7 +89,7 @@ class PeerTransport(Protocol):
     def heard(self, node: str) -> int:
         """A counter of traffic from the node, to poll for liveness.
 
-        While connected, it grows at least once every `beat_seconds`, or every two before 0.5.0.
+        While connected, it grows at least once every `beat_seconds`.
         """
 
     def delays(self, node: str) -> int:

@@ -14,7 +14,7 @@ from kvstore.client import Client
 from kvstore.node import Node
 from kvstore.remote.failure import CommandFailed
 from kvstore.remote.rest import Report, Rest
-from kvstore.storage.directory import DataDirectory
+from kvstore.storage.log import journaled_env
 from kvstore.testing.local_cluster import TEST_MAP_BYTES, FreePort
 from kvstore.testing.polling import until
 from kvstore.testing.ports import free_port
@@ -210,13 +210,17 @@ async def test_a_node_serves_while_its_policy_waits_for_the_disk(monkeypatch):
 
 
 async def test_a_node_serves_while_its_cluster_version_waits_for_the_disk(monkeypatch):
-    """It must store nothing meanwhile: the directory's format is not raised yet."""
+    """It must store nothing meanwhile, or a restart could find entries of a feature that is turned off."""
     async with running(nodes=1) as (cluster, http), cluster.client() as kv:
         environment, disk, threads = cluster.nodes["n1"].host.environment, threading.Event(), []
         await kv.put("k", "old")
-        monkeypatch.setattr(
-            DataDirectory, "upgrade", lambda *_: (threads.append(threading.current_thread()), disk.wait(3))
-        )
+
+        def stalled(*arguments, write=journaled_env._write_put):
+            threads.append(threading.current_thread())
+            disk.wait(60)
+            write(*arguments)
+
+        monkeypatch.setattr(journaled_env, "_write_put", stalled)
         monkeypatch.setattr("kvstore.base.versions.__version__", "9.0.0")
         try:
             assert environment.cluster_version.learn("9.0.0")

@@ -157,7 +157,6 @@ async def test_a_failed_commit_behind_the_journal(tmp_path: Path) -> None:
     assert len(watch.fatal) == 1
     assert isinstance(watch.fatal[0], StorageFault)
     assert env.commits == commits + 1
-    assert not store.journaled.all_stored
     reported = watch.done
     store = open_log(tmp_path, watch)
     assert store.open_group(1, verify_from=0).last_index() >= reported > 1

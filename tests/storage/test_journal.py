@@ -182,7 +182,6 @@ async def test_lmdb_has_everything_after_a_close(tmp_path: Path) -> None:
     with store._env.begin() as txn:
         assert txn.get(log_key(1, LogKind.ENTRY, 1)) is None
     store.close()
-    assert store.journaled.all_stored
     with lmdb.open(str(tmp_path), readonly=True) as env, env.begin() as txn:
         assert all(txn.get(log_key(1, LogKind.ENTRY, index)) for index in range(1, 11))
 

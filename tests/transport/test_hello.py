@@ -19,6 +19,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from kvstore.base.limits import PEER_PROTOCOL
+from kvstore.base.versions import ClusterVersion
 from kvstore.transport.frames import PART_BYTES_MAX
 from kvstore.transport.hello import (
     Fault,
@@ -63,8 +64,29 @@ def test_peers_that_may_connect(hello: PeerHello, expected: str, fault: Fault | 
     assert error.value.fault is fault
 
 
+@pytest.mark.parametrize(
+    ("cluster_version", "admitted"),
+    [
+        ("", {"0.7.0", "0.8.0"}),
+        ("0.5.0", {"0.7.0", "0.8.0"}),  # a peer that names no release may run 0.5
+        ("0.6.0", {"", "0.7.0", "0.8.0"}),  # it can only run 0.6.0
+        ("0.7.0", {"0.7.0", "0.8.0"}),  # it has been downgraded too late
+        ("0.8.0", {"0.8.0"}),
+    ],
+)
+def test_a_peer_is_refused_unless_it_can_decode_what_it_may_be_sent(cluster_version, admitted):
+    me = replace(ME, cluster_version=ClusterVersion(cluster_version))
+    for release in ("", "nonsense", "0.7.0", "0.8.0"):
+        if release in admitted:
+            check_hello(replace(HELLO, release=release), me, expected="")
+        else:
+            with pytest.raises(HelloError, match="PROTOCOL_MISMATCH: every member must run"):
+                check_hello(replace(HELLO, release=release), me, expected="")
+
+
 def test_a_greeting_comes_back() -> None:
-    assert decode_greeting(encode_greeting(HELLO, Purpose.SNAPSHOT, NONCE)) == (HELLO, Purpose.SNAPSHOT)
+    hello = replace(HELLO, release="0.7.0")
+    assert decode_greeting(encode_greeting(hello, Purpose.SNAPSHOT, NONCE)) == (hello, Purpose.SNAPSHOT)
 
 
 def test_a_later_version_is_named_whatever_its_shape() -> None:

@@ -70,11 +70,10 @@ class _Store:
 
 @dataclass(frozen=True, slots=True)
 class _Put:
-    """A job that runs `before`, and then writes one record directly to LMDB."""
+    """A job that writes one record directly to LMDB."""
 
     key: bytes
     value: bytes
-    before: Callable[[], None]
 
 
 _StoreJob = _Store | _Put | DefragJob
@@ -195,11 +194,11 @@ class JournaledEnv:
         for _ in range(2):
             self._put_now(key, value)
 
-    def put_first(self, key: bytes, value: bytes, before: Callable[[], None]) -> None:
-        """Like `put_now`, but on the LMDB thread, after `before`. Later submissions wait until it is durable."""
+    def put_first(self, key: bytes, value: bytes) -> None:
+        """Like `put_now`, but on the LMDB thread. Later submissions wait until it is durable."""
         assert not self._closed, "work was submitted to a closed store"
         self._puts += 1
-        self._storer.submit(_Put(key, value, before), self._put_done)
+        self._storer.submit(_Put(key, value), self._put_done)
 
     def _put_done(self) -> None:
         self._puts -= 1
@@ -294,11 +293,6 @@ class JournaledEnv:
         self._files.close()
         self.env.close()
 
-    @property
-    def all_stored(self) -> bool:
-        """After `close`: whether LMDB has everything."""
-        return self._closed and not (self._writer.failed or self._storer.failed)
-
     def fail(self, error: BaseException) -> None:
         """Report the first failure, and stop acknowledging writes."""
         if not self._failed:
@@ -390,7 +384,6 @@ class JournaledEnv:
             self._transact(partial(self._write_stores, stores))
         for job in batch:
             if isinstance(job, _Put):
-                job.before()
                 for _ in range(2):  # see `put_now`
                     self._transact(partial(_write_put, job))
             elif isinstance(job, DefragJob):
