@@ -148,10 +148,10 @@ class PlacementDriver:
             "used_bytes": _rounded(report.used_bytes - report.reserved_bytes),
             "reusable_bytes": _rounded(report.reusable_bytes),
             "floor_bytes": report.floor_bytes,
-            "counted_bytes": report.counted_bytes and _rounded(report.counted_bytes),
-            "ailments": report.ailments,
+            "counted_bytes": _rounded(report.counted_bytes),
+            "ailments": report.health.ailments,
         }
-        self._recovering[report.node] = report.health is not None and report.health.probation_ms > 0
+        self._recovering[report.node] = report.health.probation_ms > 0
         for shard, term in report.given_up:
             self._on_leader_lost(shard, term, report.node)
         if report.full:

@@ -20,7 +20,7 @@ import msgspec
 
 from kvstore.base.disk_space import DiskSpace
 from kvstore.base.errors import Invalid
-from kvstore.base.health import Ailment, HealthRecord
+from kvstore.base.health import HealthRecord
 from kvstore.base.shards import ShardDescriptor
 from kvstore.placement.replica_gc import NAMED_MAX, Orphan, is_leaderless
 from kvstore.replica.replica import Replica
@@ -56,25 +56,18 @@ class NodeReport(msgspec.Struct, array_like=True, frozen=True):
     used_bytes: int
     led: tuple[ShardReport, ...]
     given_up: tuple[tuple[int, int], ...] = ()  # (shard, term) of leaderships lost since the last report
-    disk_full: bool = False  # the node rejects writes and transfers its leaders away
+    unused_1: bool = False  # the fields are positional, and 0.6 sends these two
     orphans: tuple[Orphan, ...] = ()  # candidates for replica garbage collection
     version: str = ""  # of the program
-    disk_slow: bool = False  # the node transfers its leaders away
+    unused_2: bool = False
     leaderless: tuple[int, ...] = ()  # shards whose local replica has no leader, which may otherwise go unreported
     stopped: tuple[int, ...] = ()  # shards whose local replica has failed
-    health: HealthRecord | None = None  # before 0.5.0, `disk_full` and `disk_slow` are all that a node tells
+    health: HealthRecord = HealthRecord()
     reusable_bytes: int = 0  # of `used_bytes`: free pages inside the state file
     reserved_bytes: int = 0
-    """Of `capacity_bytes` and `used_bytes`: blocks that only another user may fill. Earlier releases include them in
-    both, so all must, or nodes would seem to differ in size during an upgrade."""
-    floor_bytes: int | None = None  # this and the next: see base/disk_space; since 0.6.0
-    counted_bytes: int | None = None
-
-    @property
-    def ailments(self) -> tuple[str, ...]:
-        if self.health is not None:
-            return self.health.ailments
-        return (Ailment.DISK_FULL,) * self.disk_full + (Ailment.SLOW_LOG,) * self.disk_slow
+    """Of `capacity_bytes` and `used_bytes`: blocks that only another user may fill."""
+    floor_bytes: int = 0  # this and the next: see base/disk_space
+    counted_bytes: int = 0
 
 
 class Answer(msgspec.Struct, array_like=True, frozen=True):
@@ -83,7 +76,7 @@ class Answer(msgspec.Struct, array_like=True, frozen=True):
     full: bool  # the next report must be a full one
     gone: tuple[tuple[int, int], ...] = ()  # (shard, replica id) of the orphans to delete
     version: str = ""  # the cluster version; see meta/cluster_version
-    snapshot_bytes_per_second: int = 0  # the setting; 0 = an older driver, which has none
+    snapshot_bytes_per_second: int = 0  # the setting
 
 
 _encode = msgspec.msgpack.Encoder().encode
@@ -258,8 +251,6 @@ class Reporter:
             total + reserved - free,
             tuple(changed),
             given_up,
-            disk_full=Ailment.DISK_FULL in health.ailments,
-            disk_slow=health.is_stalled,
             leaderless=tuple(leaderless[:NAMED_MAX]),
             stopped=tuple(stopped[:NAMED_MAX]),
             health=health,

@@ -9,6 +9,7 @@ from typing import Any
 import msgspec
 
 from kvstore.base.errors import Conflict, Invalid, Unavailable
+from kvstore.base.health import Ailment, HealthRecord, Reason
 from kvstore.base.shards import Replica, ReplicaRole, ShardDescriptor
 from kvstore.meta.desired_state import DesiredState
 from kvstore.meta.members import MemberRecord
@@ -74,7 +75,8 @@ class Leaders:
 
     def report(self, node: str, *, full: bool = True) -> NodeReport:
         led = tuple(one for one in self.shards.values() if one.leader == node)
-        return unpack_node(pack(NodeReport(node, full, 1 << 40, 1 << 30, led, (), node in self.full)))
+        health = HealthRecord((Reason(Ailment.DISK_FULL, "its disk is full"),) * (node in self.full))
+        return unpack_node(pack(NodeReport(node, full, 1 << 40, 1 << 30, led, health=health)))
 
 
 def _shard(number: int, nodes: str) -> ShardReport:

@@ -38,14 +38,14 @@ async def test_a_leader_reports_its_shards_once_and_then_what_is_new() -> None:
         assert unpack_shard(pack(shard)) == shard
 
 
-def test_reserved_blocks_do_not_shrink_a_share_beside_an_earlier_release() -> None:
-    """Equal disks of 100 GiB, of which 60 are reserved. Only the newer node says so."""
+def test_reserved_blocks_do_not_shrink_a_share() -> None:
+    """Two disks of 100 GiB. One of them has 60 reserved."""
     new = Reporter("new", {}, lambda: (30 << 30, 40 << 30), reserved_bytes=lambda: 60 << 30).collect(1.0)
     assert (new.capacity_bytes, new.used_bytes, new.reserved_bytes) == (100 << 30, 70 << 30, 60 << 30)
     view = View()
     view.put_node(NodeView(id="new", name="new", capacity_bytes=40 << 30, reserved_bytes=new.reserved_bytes))
-    view.put_node(NodeView(id="old", name="old", capacity_bytes=100 << 30))
-    assert view.shares() == {"new": 0.5, "old": 0.5}
+    view.put_node(NodeView(id="other", name="other", capacity_bytes=100 << 30))
+    assert view.shares() == {"new": 0.5, "other": 0.5}
 
 
 @simulated

@@ -22,13 +22,12 @@ def disk(view, node, **fields):
 @pytest.mark.parametrize(
     ("fields", "leaves"),
     [
-        ({"used_bytes": 92 * GIB}, False),
-        ({"used_bytes": 93 * GIB}, True),
-        ({"used_bytes": 93 * GIB, "reusable_bytes": 2 * GIB}, False),
+        ({"used_bytes": 94 * GIB}, False),
+        ({"used_bytes": 95 * GIB}, True),  # halfway from disk_used_max to the floor
+        ({"used_bytes": 95 * GIB, "reusable_bytes": 2 * GIB}, False),
         ({"ailments": ("disk_full",)}, True),
         ({"capacity_bytes": 4 * GIB, "used_bytes": 2_900 * MIB}, False),
         ({"capacity_bytes": 4 * GIB, "used_bytes": 3_000 * MIB}, True),  # writes are refused from 3 GiB on
-        ({"capacity_bytes": 2_000 * GIB, "used_bytes": 1_910 * GIB}, True),  # a release before 0.6.0 refuses them here
         ({"capacity_bytes": 2_000 * GIB, "used_bytes": 1_910 * GIB, **SHARED_DISK}, False),
         ({"capacity_bytes": 2_000 * GIB, "used_bytes": 1_995 * GIB, **SHARED_DISK}, True),
     ],

@@ -49,6 +49,7 @@ def view_of(
                 down_since=view.now - rules.dead_after_seconds if node in lost else since,
                 draining=node in draining,
                 capacity_bytes=100 << 30,
+                floor_bytes=1 << 30,
                 used_bytes=(99 << 30) if node in full else 0,
             )
         )

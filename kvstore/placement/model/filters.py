@@ -15,7 +15,6 @@ from collections.abc import Callable, Iterable, Iterator
 from dataclasses import replace
 from functools import cache
 
-from kvstore.base.disk_space import floor_bytes_before_0_6
 from kvstore.base.health import STALLS
 from kvstore.base.ids import META_SHARD
 from kvstore.placement.model.observed import Health, NodeView, ShardView
@@ -64,7 +63,7 @@ def _fits(shard: ShardView, node: NodeView, used_bytes_max: float) -> bool:
 
 def is_filling_up(view: View, node: NodeView) -> bool:
     """Whether replicas should leave the node: halfway from where it receives no more to where it refuses writes."""
-    limit = (_used_bytes_max(view, node) + node.capacity_bytes - _floor_bytes(node)) / 2
+    limit = (_used_bytes_max(view, node) + node.capacity_bytes - node.floor_bytes) / 2
     return node.disk_full or (node.capacity_bytes > 0 and node.used_bytes - node.reusable_bytes > limit)
 
 
@@ -75,11 +74,7 @@ def _used_bytes_max(view: View, node: NodeView) -> float:
 
 def _used_bytes_safe(node: NodeView) -> float:
     """Stays below the point at which the node refuses writes, so that a replica that has left does not come back."""
-    return node.capacity_bytes - 1.25 * _floor_bytes(node)
-
-
-def _floor_bytes(node: NodeView) -> int:
-    return floor_bytes_before_0_6(node.capacity_bytes) if node.floor_bytes is None else node.floor_bytes
+    return node.capacity_bytes - 1.25 * node.floor_bytes
 
 
 def stalled(view: View, shard: ShardView, node: NodeView) -> str | None:

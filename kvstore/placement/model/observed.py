@@ -27,18 +27,18 @@ class NodeView:
     down_since: float = 0.0
     draining: bool = False
     capacity_bytes: int = 0  # of the disk; 0 = not known yet
-    reserved_bytes: int = 0  # for another user, beside the capacity; earlier releases report them as used capacity
+    reserved_bytes: int = 0  # for another user, beside the capacity
     used_bytes: int = 0
     reusable_bytes: int = 0  # of `used_bytes`; a replica that has left frees pages, but does not shrink the file
-    floor_bytes: int | None = None  # this and the next: see base/disk_space; None for a release before 0.6.0
-    counted_bytes: int | None = None
+    floor_bytes: int = 0  # this and the next: see base/disk_space
+    counted_bytes: int = 0
     ailments: tuple[str, ...] = ()  # from its health record; with any, it transfers its leaders away by itself
     recovering: bool = False  # on probation
     silent: bool = False  # up but not reporting, so its leaders are unknown
 
     @property
     def disk_bytes(self) -> int:
-        """What its share follows. Unlike the capacity, it is the same in every release."""
+        """What its share follows."""
         return self.capacity_bytes + self.reserved_bytes
 
     @property
