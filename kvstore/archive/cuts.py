@@ -32,8 +32,9 @@ from kvstore.base.shards import keyspace_range
 
 FORMAT = 1
 LINEAGE_FORMAT = 2  # adds `unseen_from_ms`, and to a ClusterManifest `earlier`, `keyspaces`, `pause` and `successor`
-ETCD_LIMITS_FORMAT = 3  # only for a file with max_txn_ops or max_request_bytes, which older followers take for damage
-SITES_FORMAT = 4  # only for a ClusterManifest with `replaced` or `released`
+ETCD_LIMITS_FORMAT = 3
+SITES_FORMAT = 4
+NEWEST_FORMAT = 4  # of new manifests. 3 added max_txn_ops and max_request_bytes, and 4 `replaced` and `released`
 HISTORIES = "histories/"
 CLUSTER = "cluster"  # the series of credentials, limits and settings
 DOCUMENT_BYTES_MAX = 64 * MIB
@@ -233,8 +234,8 @@ def decode(data: bytes, kind: type[D], name: str) -> D:
     if hashlib.sha256(b"{" + data[head.end() :]).hexdigest() != head[1].decode():
         raise BackupDamaged(f"{name} does not match its checksum")
     try:
-        if not FORMAT <= (found := msgspec.json.decode(data, type=_Version).format) <= SITES_FORMAT:
-            raise NewerFormat(f"{name} has format {found}; this program reads {FORMAT} to {SITES_FORMAT}")
+        if not FORMAT <= (found := msgspec.json.decode(data, type=_Version).format) <= NEWEST_FORMAT:
+            raise NewerFormat(f"{name} has format {found}; this program reads {FORMAT} to {NEWEST_FORMAT}")
         return msgspec.json.decode(data, type=kind)
     except (msgspec.MsgspecError, UnicodeDecodeError, RecursionError) as error:
         raise BackupDamaged(f"{name} can't be decoded: {error}") from None

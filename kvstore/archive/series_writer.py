@@ -315,9 +315,8 @@ class SeriesWriter:
     def _manifest(self, **fields: Any) -> Cut:
         gap_from_ms = None if fields["kind"] == "increment" else self._gap_from_ms()
         unseen = self._shared.unseen_from_ms(self.known_ms(), fields["time_ms"]) if gap_from_ms is None else None
-        lowest = cuts.FORMAT if unseen is None else cuts.LINEAGE_FORMAT
         cut = Cut(
-            format=cuts.ETCD_LIMITS_FORMAT if self.keyspace.settings.has_etcd_limits else lowest,
+            format=cuts.NEWEST_FORMAT,
             archive=self._shared.archive.id,
             number=self._number,
             previous=self.head.checksum if self.head else "",

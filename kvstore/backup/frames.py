@@ -84,7 +84,7 @@ LeaseId = Annotated[int, msgspec.Meta(ge=-(1 << 63), le=(1 << 63) - 1)]  # negat
 class Attributes(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True, forbid_unknown_fields=True):
     """What a block's keys have besides their records.
 
-    Invariant: no reader ignores an attribute. Unknown fields are refused here, and 0.2 refuses the frame's kind.
+    Invariant: no reader ignores an attribute. Unknown fields are refused.
     """
 
     ttls_ms: list[Annotated[int, msgspec.Meta(ge=0, le=TTL_MS_MAX)]]  # the time left per record; 0 = no TTL

@@ -16,18 +16,15 @@ import msgspec
 from kvstore import __version__
 from kvstore.backup.cover import Overlap, gaps
 from kvstore.backup.files import MANIFEST
-from kvstore.backup.frames import FORMAT, BackupDamaged
+from kvstore.backup.frames import BackupDamaged
 from kvstore.backup.piece import PieceInfo
 from kvstore.backup.store import Store
 from kvstore.base.policy_document import KIND_DEFAULTS, Kind, PolicyDocument
 from kvstore.base.shards import keyspace_range
 
-# A backup has the lowest format that can hold it, so 0.2 can read one that uses no newer feature.
-POLICY_FORMAT = 2  # adds `policy`
-EXTENDED_FORMAT = 3  # adds keyspace settings, and attribute and lease frames in pieces
-ETCD_LIMITS_FORMAT = 4  # adds max_txn_ops and max_request_bytes, to keyspace settings and to the policy
+FORMAT = 4  # each earlier format is a subset: docs/internals/backup-format.md
 PER_SHARD = "backup.per_shard"
-"""Lists the keyspaces that are not one moment. It is in `settings`, because 0.2 refuses unknown fields elsewhere."""
+"""The entry of `settings` that lists the keyspaces that are not one moment."""
 RESTORING = "backup.restoring"
 """Likewise, the keyspaces that held an unfinished restore."""
 TIME_OFFSET = "backup.time_offset_ms"
@@ -45,14 +42,10 @@ class KeyspaceSettings(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=
     max_txn_ops: int | None = None
     max_request_bytes: int | None = None
 
-    @property
-    def has_etcd_limits(self) -> bool:
-        return self.max_txn_ops is not None or self.max_request_bytes is not None
-
     @classmethod
     def of(cls, row: Mapping[str, Any]) -> KeyspaceSettings:
-        """From a row of GET /v1/keyspaces. A 0.2 node reports none of them."""
-        defaults = {**KIND_DEFAULTS[row.get("kind", "standard")], "kind": "standard"}
+        """From a row of GET /v1/keyspaces."""
+        defaults = {**KIND_DEFAULTS[row["kind"]], "kind": "standard"}
         return cls(**{name: row[name] for name, default in defaults.items() if row.get(name, default) != default})
 
 
@@ -87,10 +80,6 @@ class Manifest(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=
     @property
     def policy(self) -> PolicyDocument:
         return _NO_POLICY if self.stored_policy is msgspec.UNSET else self.stored_policy
-
-    @property
-    def is_extended(self) -> bool:
-        return self.expiring + self.leases > 0 or any(one.settings != _NO_SETTINGS for one in self.keyspaces)
 
     @property
     def per_shard(self) -> list[str]:
@@ -157,13 +146,8 @@ def finished(
         ),
         settings=dict(settings),
         pieces=ordered,
+        stored_policy=policy,
     )
-    if policy != _NO_POLICY:
-        manifest = msgspec.structs.replace(manifest, format=POLICY_FORMAT, stored_policy=policy)
-    if manifest.is_extended:
-        manifest = msgspec.structs.replace(manifest, format=EXTENDED_FORMAT)
-    if policy.has_etcd_limits or any(one.settings.has_etcd_limits for one in manifest.keyspaces):
-        manifest = msgspec.structs.replace(manifest, format=ETCD_LIMITS_FORMAT)
     complaints = incomplete(manifest)
     if complaints:
         raise BackupDamaged("; ".join(complaints))
@@ -226,10 +210,8 @@ def read(store: Store) -> Manifest:
         raise BackupDamaged(f"{MANIFEST} is missing: there is no backup here, or it was never finished") from None
     except (msgspec.MsgspecError, UnicodeDecodeError, RecursionError) as error:
         raise BackupDamaged(f"{MANIFEST} can't be decoded: {error}") from None
-    if not FORMAT <= manifest.format <= ETCD_LIMITS_FORMAT:
-        raise BackupDamaged(
-            f"{MANIFEST} has format {manifest.format}; this program reads {FORMAT} to {ETCD_LIMITS_FORMAT}"
-        )
+    if not 1 <= manifest.format <= FORMAT:
+        raise BackupDamaged(f"{MANIFEST} has format {manifest.format}; this program reads 1 to {FORMAT}")
     if manifest.checksum != checksum_of(manifest):
         raise BackupDamaged(f"{MANIFEST} does not match its checksum")
     return manifest

@@ -9,7 +9,7 @@ import pytest
 
 from kvstore.backup.files import open_backup
 from kvstore.backup.frames import BackupDamaged, Frame, Kind
-from kvstore.backup.manifest import KeyspaceSettings, read
+from kvstore.backup.manifest import KeyspaceSettings
 from kvstore.backup.piece import PieceCheck
 from kvstore.backup.piece_files import PieceFile
 from kvstore.backup.verify import verify
@@ -57,10 +57,8 @@ def test_ttls_long_keys_and_settings_are_restored(ctl):
 
 def test_a_restore_resumes_after_an_expiry_but_not_after_a_write(ctl):
     ctl("put", "kept", "1")
-    ctl("backup", "plain", "--only", "default")
     ctl("put", "timed", "1", "--ttl", "1h")
     ctl("backup", "b", "--only", "default")
-    assert [read(open_backup(Path(name))).format for name in ("plain", "b")] == [1, 3]
     restore = ("restore", "b", "--as", "resumed")
     ctl(*restore)
     ctl("delete", "timed", "--keyspace", "resumed")  # raises the revision, as expiry does
@@ -106,7 +104,7 @@ def test_mutated_attributes_raise_only_backup_damaged():
 def test_a_backup_of_format_3_stays_readable():
     files = open_backup(Path(__file__).parent / "format3")
     found, problems = verify(files)
-    assert (found.format, found.expiring, problems) == (3, 2, [])
+    assert (found.expiring, problems) == (2, [])
     assert found.keyspaces[0].settings == KeyspaceSettings(history_seconds=0, history_bytes=9, long_keys=True)
     assert [row[2] for block in PieceFile(files, found.pieces[0]).blocks() for row in block] == [
         0,

@@ -3,15 +3,14 @@
 import base64
 import shutil
 import subprocess
+from functools import partial
 from pathlib import Path
 
 import msgspec
 import pytest
 
 from kvstore.api.etcd import errors
-from kvstore.archive import cuts
 from kvstore.archive.catalog import Archive
-from kvstore.backup import manifest
 from kvstore.backup.store import DirectoryStore
 from kvstore.base.errors import TooLarge
 from kvstore.base.limits import MIB
@@ -137,8 +136,7 @@ def test_a_backup_brings_back_the_limits_and_values_beyond_them(cluster, ctl):
     ctl("backup", "raised", "--only", "etcd")
     ctl("keyspaces", "set", "etcd", *DEFAULTS)
     ctl("backup", "lowered", "--only", "etcd")
-    for name, limits, version in (("raised", (1_024, 3 * MIB), 4), ("lowered", (128, 3 * MIB // 2), 3)):
-        assert manifest.read(DirectoryStore(Path(name))).format == version
+    for name, limits in (("raised", (1_024, 3 * MIB)), ("lowered", (128, 3 * MIB // 2))):
         Kvctl(cluster.endpoints[3])("restore", name, "--as", name)
         assert limits_of(ctl, name) == limits
         assert values_in(cluster, name) == expected
@@ -192,10 +190,9 @@ def test_an_archive_brings_the_limits_to_a_keyspace_that_the_new_cluster_has_cre
         ctl("keyspaces", "set", "etcd", *HIGHEST)
         ctl("put", "large", "-", "--keyspace", "etcd", stdin=b"v" * (3 * MIB))
         eventually(lambda: contents("etcd"))
-        eventually(lambda: Archive(DirectoryStore(Path("arc"))).cluster_at().format == cuts.ETCD_LIMITS_FORMAT)
+        archive = partial(Archive, DirectoryStore(Path("arc")))
+        eventually(lambda: any(one.max_txn_ops == 1_024 for one in archive().cluster_at().policy.tenants))
         follower.kill()
-    for file in Path("arc/cuts").rglob("*.json"):
-        assert (b'"max_txn_ops"' in file.read_bytes()) == (b'"format":3' in file.read_bytes()), file
     with EtcdCluster(1, root_tokens=(ROOT,)) as new:
         ctl = Kvctl(new.endpoints[0])
         ctl("restore", "arc")
