@@ -18,8 +18,8 @@ from pathlib import Path
 from typing import Any
 
 from kvstore.system.child_process import tie_to_parent
+from kvstore.testing.polling import until
 from kvstore.testing.ports import free_port
-from kvstore.testing.process_cluster import until
 
 ROOT = Path(__file__).parents[2]
 RESPONSE_SECONDS_MAX = 90.0

@@ -69,7 +69,6 @@ class Replica:
         self.iteration_due = False
         self.apply_due = False
         self.apply_queue: deque[Entry | MachineState] = deque()
-        self.applied_reported = self.machine.index
         self.staged: dict[tuple[int, int], MachineState] = {}  # snapshots whose data has arrived
         self.reads: Reads = Reads(self, self._ask_shared)
         self.shared: SharedRounds = SharedRounds(self, self.reads)

@@ -127,10 +127,6 @@ class ShardBackups:
         self._open = Pool(OPEN_MAX)
         self._opened_at: dict[ShardBackup, int] = {}  # the size of the state file when each reader began
 
-    @property
-    def open_count(self) -> int:
-        return self._open.used
-
     async def open(self, shard: int, start: bytes, end: bytes) -> ShardBackup:
         """Open the user keys from `start`, which must be in the shard, to `end` (b"" = unbounded) or the shard's end.
         Raises KVError."""

@@ -222,15 +222,7 @@ def encode_session(session: Session) -> bytes:
     seqs = sorted(answers)
     ages = [newest - answers[seq].issued_at for seq in seqs]
     results = [answers[seq].result for seq in seqs]
-    if session.fingerprint:  # other sessions keep the layout that 0.2 reads
+    if session.fingerprint:
         record = _FingerprintedRecord(session.low, newest, seqs, ages, results, session.fingerprint)
         return _FORMAT_BYTE + _encode(record)
     return _FORMAT_BYTE + _encode(SessionRecord(session.low, newest, seqs, ages, results))
-
-
-def decode_session(data: bytes, owner: object = None) -> Session:
-    """Raises DamagedRecord."""
-    session = Session(0, owner)
-    for _ in session.load(data):
-        pass
-    return session

@@ -20,8 +20,7 @@ from kvstore.base.config import ETCD_KEYSPACE
 from kvstore.client import Client
 from kvstore.client.credentials import Credentials
 from kvstore.client.network.tcp import ClosingConnector
-from kvstore.testing.polling import POLL_SECONDS as POLL_SECONDS  # both were released in this module
-from kvstore.testing.polling import until as until
+from kvstore.testing.polling import until
 from kvstore.testing.ports import free_port
 from kvstore.testing.secure import client_options
 from kvstore.testing.serve_process import ServeProcess
@@ -250,26 +249,6 @@ class ProcessCluster:
 
         await until(led, what=f"shard {shard} has a leader")
         return found
-
-    async def wait_replicated(self, *names: str) -> None:
-        """Wait until shards 1 and 2 have voters on exactly these nodes.
-
-        Replica ids are compared too, because a new node may have its predecessor's name.
-        """
-
-        async def everywhere() -> bool:
-            for shard in (1, 2):
-                rows = await self.get(await self.leader(shard), "/v1/shards")
-                row = next((row for row in rows or () if row["id"] == shard), None)
-                if row is None or row["joint"] or len(row["replicas"]) != len(names):
-                    return False
-                voters = {place["node"]: place["replica_id"] for place in row["replicas"] if place["role"] == "voter"}
-                own = {name: await self.replica(name, shard) or {} for name in names}
-                if voters != {name: one.get("replica_id") for name, one in own.items()}:
-                    return False
-            return True
-
-        await until(everywhere)
 
     async def replica(self, name: str, shard: int = 2) -> dict[str, Any] | None:
         """The shard's entry in the node's /v1/status, or None."""

@@ -358,7 +358,7 @@ async def test_nodes_that_die_meanwhile(tmp_path: Path) -> None:
         before = await everything(client)
         process = await start(cluster.endpoints, "backup", str(folder), "--rate", "1.5")
         await cluster.until(_being_read(cluster))
-        (reading,) = [name for name, node in cluster.nodes.items() if node.admin.backups.open_count]
+        (reading,) = [name for name, node in cluster.nodes.items() if node.admin.backups._open.used]
         await cluster.kill(reading)
         code, _, err = await end_of(process)
         assert code == 0, err
@@ -368,6 +368,6 @@ async def test_nodes_that_die_meanwhile(tmp_path: Path) -> None:
 
 def _being_read(cluster: LocalCluster) -> Callable[[], Awaitable[bool]]:
     async def read() -> bool:
-        return any(node.admin.backups.open_count for node in cluster.nodes.values())
+        return any(node.admin.backups._open.used for node in cluster.nodes.values())
 
     return read

@@ -111,7 +111,7 @@ async def test_a_refused_backup_holds_no_slot() -> None:
             one.close()
         with pytest.raises(SnapshotLost):
             source.chunk(0)
-        assert backups.open_count == 0
+        assert backups._open.used == 0
         (await backups.open(2, b"", b"")).close()
 
 
@@ -123,7 +123,7 @@ async def test_a_replica_without_a_quorum_gives_nothing() -> None:
         await cluster.kill("n3")
         with pytest.raises(Unavailable):
             await cluster.nodes["n1"].admin.backups.open(2, b"", b"")
-        assert cluster.nodes["n1"].admin.backups.open_count == 0
+        assert cluster.nodes["n1"].admin.backups._open.used == 0
 
 
 async def test_a_caller_that_goes_away_while_it_waits() -> None:
@@ -135,7 +135,7 @@ async def test_a_caller_that_goes_away_while_it_waits() -> None:
             await asyncio.sleep(0)
             task.cancel()
             await asyncio.gather(task, return_exceptions=True)
-        assert backups.open_count == 0
+        assert backups._open.used == 0
         source = await backups.open(2, b"", b"")
         assert keys_of(source) == [PREFIX + b"a"]
         source.close()

@@ -7,9 +7,20 @@ import random
 from hypothesis import given
 from hypothesis import strategies as st
 
-from kvstore.cli.benchmark.histogram import BUCKETS, VALUE_MAX, Histogram, bucket_of, lower
+from kvstore.cli.benchmark.histogram import BUCKETS, VALUE_MAX, Histogram, lower
 
 VALUES = st.one_of(st.integers(0, 2_000), st.integers(0, VALUE_MAX))
+
+
+def histogram_of(values):
+    histogram = Histogram()
+    for value in values:
+        histogram.record(value)
+    return histogram
+
+
+def bucket_of(value):
+    return histogram_of([value]).counts.index(1)
 
 
 @given(VALUES)
@@ -28,8 +39,7 @@ def test_buckets_are_never_wider_than_the_promised_error() -> None:
 @given(st.lists(VALUES, min_size=1, max_size=200), st.sampled_from([0, 1, 50, 90, 99, 99.9, 100]))
 def test_percentiles_against_a_sorted_list(values: list[int], percent: float) -> None:
     """Compares with the nearest rank: the smallest value with at least `percent` of all values at or below it."""
-    histogram = Histogram()
-    histogram.record_all(values)
+    histogram = histogram_of(values)
     ordered = sorted(values)
     exact = next(value for place, value in enumerate(ordered, 1) if place * 100 >= percent * len(ordered))
     reported = histogram.percentile(percent)
@@ -41,10 +51,7 @@ def test_percentiles_against_a_sorted_list(values: list[int], percent: float) ->
 def test_adding_is_recording_together() -> None:
     rng = random.Random(1)
     values = [int(rng.expovariate(1e-6)) for _ in range(5_000)]
-    whole, left, right = Histogram(), Histogram(), Histogram()
-    whole.record_all(values)
-    left.record_all(values[:1_000])
-    right.record_all(values[1_000:])
+    whole, left, right = histogram_of(values), histogram_of(values[:1_000]), histogram_of(values[1_000:])
     left.add(right)
     assert (left.counts, left.count, left.total) == (whole.counts, whole.count, whole.total)
     assert (left.minimum, left.maximum) == (whole.minimum, whole.maximum)

@@ -16,6 +16,7 @@ from kvstore.client import Client
 from kvstore.testing.polling import until
 from kvstore.testing.process_cluster import ProcessCluster
 from tests.crash.files import flip, is_logged, truncate
+from tests.crash.leaders import wait_replicated
 
 MARK = b"a-value-that-is-nowhere-else-in-the-file-0123456789"
 ALL = ("n1", "n2", "n3")
@@ -140,6 +141,6 @@ async def test_node_with_a_cut_file_replaces_itself(tmp_path: Path, part: str) -
 
         await until(replaced, seconds=60)
         async with cluster.client() as kv:
-            await cluster.wait_replicated(*ALL)
+            await wait_replicated(cluster, *ALL)
             await cluster.kill("n3")
             await _check(kv, written)

@@ -13,6 +13,7 @@ import pytest
 
 from kvstore.testing.ports import free_port
 from kvstore.testing.process_cluster import NodeProcess, ProcessCluster
+from tests.crash.leaders import wait_replicated
 
 ALL = ("n1", "n2", "n3")
 
@@ -43,7 +44,7 @@ async def test_wiped_node_joins_as_a_new_one_once_the_old_is_removed(tmp_path: P
         await cluster.remove_member("n1", "n3")
         await cluster.start("n3")
         await cluster.wait_ready()
-        await cluster.wait_replicated(*ALL)
+        await wait_replicated(cluster, *ALL)
         assert (await cluster.get("n3", "/v1/status"))["node_id"] != old_id
         await cluster.kill("n1")  # the quorum now needs the new n3
         await kv.put(b"after", b"1")

@@ -183,7 +183,7 @@ def test_backups_and_the_archive(scene, tmp_path):
             scene.kvctl("check")
             backup = scene.pool.submit(scene.kvctl, "backup", tmp_path / "backup", "--only=etcd")
             opened = scene.pool.submit(scene.cluster._call, opened_revision())
-            eventually(lambda: backups[0].open_count or opened.done())
+            eventually(lambda: backups[0]._open.used or opened.done())
             scene.paused = False
             assert opened.result() == deleting.result().header.revision
             backup.result()

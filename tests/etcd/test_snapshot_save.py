@@ -146,7 +146,7 @@ def test_snapshots_are_limited_and_end_with_their_calls(monkeypatch):
                 gateway = unread.enter_context(GatewayClient(address))
                 assert unread.enter_context(gateway.post("Snapshot")).status == 200
             assert len(converters()) == 2
-            assert cluster.nodes["n1"].admin.backups.open_count == 0
+            assert cluster.nodes["n1"].admin.backups._open.used == 0
             with pytest.raises(Refused, match=errors.TOO_MANY_REQUESTS.message):
                 save(client)
         eventually(lambda: cluster.nodes["n1"].metrics.etcd_requests.get(("Snapshot", "CANCELLED")) == 2)

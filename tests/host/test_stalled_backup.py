@@ -49,5 +49,5 @@ async def test_a_stalled_reader_loses_its_piece_only_when_room_is_short(monkeypa
             with pytest.raises(SnapshotLost, match="too slowly"):
                 read()
         stalled.close()
-        assert node.admin.backups.open_count == 0
+        assert node.admin.backups._open.used == 0
         await client.put("blob", "2")

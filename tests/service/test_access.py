@@ -76,7 +76,7 @@ async def test_revocation_ends_everything_that_is_open(monkeypatch):
         for response in responses:
             with pytest.raises(aiohttp.ClientError):
                 await response.read()
-        assert api.cluster.nodes["n1"].admin.backups.open_count == 0
+        assert api.cluster.nodes["n1"].admin.backups._open.used == 0
 
 
 async def test_revocation_applies_to_the_next_frame_and_to_a_delayed_body(monkeypatch):

@@ -8,7 +8,6 @@ from itertools import count
 
 from kvstore.operations import Failure, Found
 from kvstore.state.command import DecodedWrite, Split, decode_payload, encode_payload
-from kvstore.state.session import decode_session
 from kvstore.state.shard import ShardState
 from kvstore.state.shard_meta import StateLimits
 from kvstore.storage.protocol import Record
@@ -16,6 +15,7 @@ from tests.state.fake_store import remembered
 from tests.state.machine import PREFIX, STAMP, Machine, descriptor, write
 from tests.state.model import Frame, Model, plain
 from tests.state.random_log import random_mutation
+from tests.state.sessions import decode_session
 
 LIMITS = StateLimits(window_ms=60_000, answers_max=90, answer_bytes_max=8_000, result_bytes_max=1_500)
 KEYS = [b"k%02d" % number for number in range(60)]

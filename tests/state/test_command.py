@@ -11,9 +11,9 @@ from kvstore.base.errors import DamagedRecord, Invalid, TooLarge
 from kvstore.base.limits import Limits
 from kvstore.operations import Batch, DeleteRange, Get, Mutation, Put, encode
 from kvstore.state.command import DecodedWrite, Payload, Write, decode_payload, encode_payload
-from kvstore.state.session import decode_session
 from kvstore.state.shard_meta import decode_meta
 from tests.state.machine import SESSION, STAMP, Machine, write
+from tests.state.sessions import decode_session
 
 SOUND = encode_payload(
     STAMP, [write(Put(1, b"a", b"1"), Put(2, b"b", b"")), write(DeleteRange(0, b"", b""), session=b"", issued_at=0)]

@@ -52,7 +52,7 @@ from kvstore.state.maintenance import (
     Expire,
     TrimResults,
 )
-from kvstore.state.session import Answer, Session, decode_session, encode_session
+from kvstore.state.session import Answer, Session, encode_session
 from kvstore.state.shard import ShardState
 from kvstore.state.shard_meta import Absorbed, Merging, ShardMeta, StateLimits, decode_meta, encode_meta
 from kvstore.state.timeline import Span
@@ -61,6 +61,7 @@ from kvstore.storage.protocol import ShardImage
 from raft.types import ConfState
 from tests.state.fake_store import FakeStore
 from tests.state.machine import PREFIX, Machine, write
+from tests.state.sessions import decode_session
 
 STAMP = 1_700_000_000_123
 SESSION = bytes(range(16))

@@ -12,11 +12,11 @@ from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, invariant, rule
 
 from kvstore.operations import Batch, Cas, Delete, DeleteRange, Found, Get, Item, Mutation, Put, Restore, Scan
-from kvstore.state.session import decode_session
 from kvstore.state.shard_meta import StateLimits
 from tests.state.fake_store import remembered
 from tests.state.machine import GROUP, OTHER, PREFIX, SESSION, STAMP, Machine, descriptor, write
 from tests.state.model import Frame, Model, plain
+from tests.state.sessions import decode_session
 
 LIMITS = StateLimits(
     window_ms=20_000,

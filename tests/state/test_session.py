@@ -14,9 +14,10 @@ import pytest
 from kvstore.base.errors import DamagedRecord
 from kvstore.operations import Found, Mismatch, Result, encode
 from kvstore.state import session as session_module
-from kvstore.state.session import NO_SEQ, Answer, Session, decode_session, encode_session
+from kvstore.state.session import NO_SEQ, Answer, Session, encode_session
 from kvstore.state.sessions import Sessions
 from kvstore.state.shard_meta import StateLimits
+from tests.state.sessions import decode_session
 
 
 @pytest.mark.parametrize("seed", range(20))

@@ -17,7 +17,6 @@ from kvstore.base.key_groups import group_end, group_of, is_legal_cut, nearest_c
 from kvstore.base.shards import Replica, ReplicaRole
 from kvstore.operations import DeleteRange, Failure, Put, RangeDeleted
 from kvstore.state.command import DecodedWrite, Split, decode_payload, encode_payload
-from kvstore.state.session import decode_session
 from kvstore.state.shard import ShardState
 from kvstore.state.shard_meta import decode_meta
 from kvstore.state.split import divide, first_members
@@ -25,6 +24,7 @@ from kvstore.storage.protocol import Record
 from raft.types import ConfState
 from tests.state.fake_store import FakeStore, replicated
 from tests.state.machine import GROUP, PREFIX, SESSION, STAMP, Machine, codes, descriptor, write
+from tests.state.sessions import decode_session
 from tests.state.splits import LIMITS, Ground, apply_split, split_of
 
 # -- the rules

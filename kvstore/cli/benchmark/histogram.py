@@ -3,7 +3,7 @@
 Values are whole nanoseconds. Below 256 each value has a bucket; above, each power of two is divided into 128 equal
 buckets, so that a bucket is never wider than 1/128 of its values.
 
-Invariant: `bucket_of` is monotone; `lower(b) <= v < lower(b + 1)` for b = bucket_of(v).
+Invariant: a value v is counted in the bucket b with `lower(b) <= v < lower(b + 1)`.
 Invariant: a percentile is given as the highest value of its bucket, but never above the recorded maximum: it may
            overstate by 0.8 %, never understate.
 Source: the layout is that of Gil Tene's HdrHistogram.
@@ -11,17 +11,10 @@ Source: the layout is that of Gil Tene's HdrHistogram.
 
 from __future__ import annotations
 
-from collections.abc import Iterable
-
 SUB_BITS = 7
 SUB = 1 << SUB_BITS
 VALUE_MAX = (1 << 42) - 1  # 73 minutes
 BUCKETS = (42 - SUB_BITS) * SUB + SUB
-
-
-def bucket_of(value: int) -> int:
-    shift = value.bit_length() - SUB_BITS - 1
-    return value if shift <= 0 else (shift << SUB_BITS) + (value >> shift)
 
 
 def lower(bucket: int) -> int:
@@ -56,10 +49,6 @@ class Histogram:
             self.maximum = value
         if value < self.minimum:
             self.minimum = value
-
-    def record_all(self, values: Iterable[int]) -> None:
-        for value in values:
-            self.record(value)
 
     def add(self, other: Histogram) -> None:
         """Merge another histogram into this one."""
