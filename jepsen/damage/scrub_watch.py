@@ -24,7 +24,7 @@ class ScrubWatch:
 
 
 def findings(status: Mapping[str, Any]) -> list[dict[str, Any]]:
-    """Releases before 0.5.0 report none."""
+    """The status is empty if the node did not answer."""
     return list(status.get("disk", {}).get("findings", ()))
 
 

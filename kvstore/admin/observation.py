@@ -223,7 +223,7 @@ class Observation:
     async def _pulse_of(self, poll: Poll[documents.Pulse], address: str) -> documents.Pulse | None:
         prompt = await poll.refresh(partial(self._fetch_stats, address), seconds=REPLY_SECONDS_MAX)
         if poll.error is not None:
-            # Any other error shows that the node is alive: older versions do not know this operation.
+            # Any other error shows that the node is alive.
             return None if poll.error.code == Code.UNAVAILABLE else {}
         return poll.answer if prompt else (poll.answer or documents.Pulse()) | {"slow": True}
 

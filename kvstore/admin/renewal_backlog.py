@@ -1,6 +1,6 @@
 """Tells a shard's leader that this node has lease renewals which it cannot read fast enough.
 
-Invariant: a report only delays expiry (replica/lease_clock.py), so it may be lost, or refused by an older node.
+Invariant: a report only delays expiry (replica/lease_clock.py), so it may be lost.
 """
 
 from __future__ import annotations

@@ -1,6 +1,6 @@
 """Derives a peer operation's request, validation and dispatch from its declaration in admin/calls.
 
-Invariant: an argument at its default value is not sent, because older nodes reject arguments that they do not know.
+Invariant: an argument at its default value is not sent, because the previous release may not know it.
 Invariant: a handler runs only with arguments of the declared types, whether the caller is local or remote.
 """
 
@@ -94,7 +94,7 @@ class Dispatcher:
         return call.decode_reply(await self.perform(call.operation.name, call.arguments))
 
     async def perform(self, name: str, arguments: Mapping[str, Any]) -> dict[str, Any]:
-        """Takes and returns JSON values. Raises Invalid, which callers take as the sign of an older node."""
+        """Takes and returns JSON values. Raises Invalid for an unknown operation or argument."""
         handler = self._handlers.get(name)
         if handler is None:
             raise Invalid(f"there is no operation {name!r}")

@@ -64,7 +64,7 @@ class Usage(msgspec.Struct, omit_defaults=True):
     watches: int = 0
     sessions: int = 0  # a client has one in each shard that it writes to
     pins: int = 0  # a snapshot or backup has one in each shard
-    overdrawn: dict[str, int] | None = None  # bytes by kind of work. None: the collector is too old to bound them
+    overdrawn: dict[str, int] | None = None  # bytes by kind of work; None until the collector has reported them
 
 
 @dataclass(slots=True)

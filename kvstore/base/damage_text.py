@@ -31,7 +31,7 @@ def is_current(repaired_ms: int, now_ms: int) -> bool:
 
 
 def unrepaired_shards(disk: documents.Disk | documents.DiskSummary | None) -> frozenset[int]:
-    """From the `disk` section of a node's status or stats, which is absent before 0.5. May include NO_SHARD."""
+    """From the `disk` section of a node's status or stats. May include NO_SHARD."""
     return frozenset(one["shard"] for one in (disk["findings"] if disk else ()) if not one["repaired_ms"])
 
 

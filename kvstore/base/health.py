@@ -121,6 +121,6 @@ class NodeHealth:
         return next((f"this node is unhealthy: {one.text}" for one in self.record.reasons if one.kind in STALLS), "")
 
     def severity_of(self, node: str) -> Severity:
-        """A peer that sends no vitals counts as healthy, since releases before 0.5.0 send none."""
+        """A peer that has sent no vitals yet counts as healthy."""
         vitals = self.peers.get(node)
         return Severity.HEALTHY if vitals is None else vitals.severity

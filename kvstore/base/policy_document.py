@@ -164,7 +164,7 @@ class TenantEntry(_Document, frozen=True):
 
     @property
     def has_etcd_limits(self) -> bool:
-        """Whether it differs from ETCD_LIMITS. Releases before 0.6 cannot decode such an entry."""
+        """Whether it differs from ETCD_LIMITS."""
         return any(getattr(self, name) != default for name, default in ETCD_LIMITS.items())
 
 

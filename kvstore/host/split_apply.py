@@ -148,8 +148,7 @@ class SplitApply:
         if old is None and pending.leads:
             assert voted == HardState(), f"child {group} has had a replica here: {voted}"
         if voted.term < CHILD_FIRST_TERM:
-            # Vote for itself, so that no election can succeed in the term reserved for the first leader. Children on
-            # older versions start one term earlier and would campaign for this one.
+            # Vote for itself, so that no election can succeed in the term reserved for the first leader.
             voted = HardState(vote=replica_id)
         damaged_at = known.damaged_at if known is not None and not known.tombstone else 0
         if not pending.leads:

@@ -104,7 +104,7 @@ class EtcdUrls:
     async def _ask(self, member: Member) -> None:
         try:
             urls = (await self._peers.admin(member.address, calls.etcd_urls())).urls
-        except Invalid:  # the node has no listener, or runs 0.2
+        except Invalid:  # the node has no listener
             urls = {}
         except KVError:
             return

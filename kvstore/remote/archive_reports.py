@@ -44,8 +44,7 @@ def _report(url: str, interval: float, ages: Mapping[int, float | None], standin
         for number, age in ages.items()
     ]
     report = {"location": location_of(url), "interval_seconds": min(interval, SECONDS_MAX), "keyspaces": cuts}
-    texts = asdict(standing)  # empty ones are left out, because older nodes refuse them
-    return report | {field: ascii(text)[1:-1][:PROBLEM_CHARS_MAX] for field, text in texts.items() if text}
+    return report | {field: ascii(text)[1:-1][:PROBLEM_CHARS_MAX] for field, text in asdict(standing).items()}
 
 
 async def register(rest: Rest, url: str, interval: float, only: Container[str]) -> None:

@@ -127,7 +127,7 @@ class ShardReader:
 
     async def _frames(self, endpoint: str, shard: int, request: PieceRequest) -> AsyncGenerator[Frame, None]:
         """Raises NotReached, BackupDamaged, or CommandFailed for a refusal."""
-        arguments = {  # older nodes refuse those that they do not know
+        arguments = {
             "start": quote_from_bytes(request.start, safe=""),
             "end": quote_from_bytes(request.end, safe="") or None,
             "revision": request.revision,

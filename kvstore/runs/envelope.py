@@ -4,7 +4,7 @@ A payload's body is MessagePack. Notes add what that format drops: the zones of 
 and the state of instances.
 A sealed payload is the output of the user's codec. Both forms begin with a byte that MessagePack never uses.
 
-Invariant: notes are stored beside the body (see `records` and `as_input`), so that 0.3.0 reads the body as it did.
+Invariant: notes are stored beside the body (see `records` and `as_input`), which stays plain MessagePack.
 """
 
 from __future__ import annotations
@@ -81,7 +81,7 @@ def split(payload: bytes) -> tuple[bytes, bytes]:
 
 
 def as_input(payload: bytes) -> bytes:
-    """An input is a list, or a map of `args` and `kwargs`. Its notes go in a third entry, which 0.3.0 ignores."""
+    """An input is a list, or a map of `args` and `kwargs`. Its notes go in a third entry."""
     body, notes = split(payload)
     if not notes:
         return body

@@ -1,6 +1,6 @@
 """Keeps the digits of JSON numbers that a float would round, since the reader's hint may be `Decimal`.
 
-Invariant: the body has the float. The digits are a note, which other hints and older releases ignore.
+Invariant: the body has the float. The digits are a note, which other hints ignore.
 """
 
 from __future__ import annotations

@@ -6,7 +6,6 @@ workflows/PP/fire/WORKFLOW/TIME/NAME    empty; the schedule has a tick at TIME. 
 workflows/cron/correction/applied       the stamp of the last time correction that all `fire` keys follow
 
 A full quota lets the record and the `fire` key pass, and refuses the input: a schedule can be paused but not created.
-Workers before 0.6.0 read none of these keys.
 
 Invariant: the `fire` key follows from the record. `move` writes both, and the input changes only together with them.
 Invariant: a tick starts at most one run, because the run is created in the transaction that advances `handled_at`.

@@ -2,7 +2,7 @@
 
 Invariant: the last five fields alone choose the minutes, so a seconds field makes no difference when clocks change.
            A fixed time that is skipped ticks just after the gap, and one that is repeated ticks once.
-Invariant: a run's tick is part of its id. Every release keeps the id, whereas older ones drop a record's new fields.
+Invariant: a run's tick is part of its id.
 """
 
 from __future__ import annotations

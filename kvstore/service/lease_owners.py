@@ -1,7 +1,7 @@
 """Writes the caller's name and prefixes into lease operations, so that apply can check them without the policy.
 
 Invariant: the owner that a caller supplies is replaced, unless the caller administers the whole keyspace.
-Invariant: a client's own ScopedOwner does not pass `set_owner`, because older replicas cannot decode it.
+Invariant: a client's own ScopedOwner does not pass `set_owner`.
 """
 
 from __future__ import annotations

@@ -49,7 +49,7 @@ STEP_KEYS = 64  # gets between checks of the loaded size
 LEASE_BYTES = 64  # charged for each listed lease
 REPLY_TOO_LARGE: Final = "the values are too large for one reply"
 NOT_ALONE: Final = Failure(int(Code.INVALID), "TakeTurn, TakeSnapshot and RenewSnapshot must be alone in their frame.")
-NOT_ACTIVATED: Final = Failure(
+NOT_ACTIVATED: Final = Failure(  # apply stores it as a result, so its text cannot change
     int(Code.UNAVAILABLE), "The shard has no history yet: that requires version 0.3.0 or later on every member."
 )
 

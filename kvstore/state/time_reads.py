@@ -40,9 +40,7 @@ from kvstore.state.past_scan import overlay_at, page_at
 from kvstore.storage.planes import block_bounds
 from kvstore.storage.protocol import Record
 
-NOT_TIMED: Final = Failure(
-    int(Code.UNAVAILABLE), "Reading the past by time requires version 0.4.0 or later on every member."
-)
+NOT_TIMED: Final = Failure(int(Code.UNAVAILABLE), "The shard has not begun to record the times of its changes.")
 HISTORY_OFF: Final = Failure(int(Code.COMPACTED), "The keyspace's history is off, so no past time is readable.")
 
 

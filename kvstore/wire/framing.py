@@ -1,7 +1,7 @@
 """Plain framing: length-prefixed messages in place of WebSocket frames, without I/O (docs/internals/peers.md).
 
-The dialer offers it in the WebSocket handshake, as a hop-by-hop header. An HTTP proxy drops the offer and an older node
-ignores it, so the connection stays a WebSocket. The dialer sends first, once it has read the response.
+The dialer offers it in the WebSocket handshake, as a hop-by-hop header. An HTTP proxy drops the offer,
+so the connection stays a WebSocket. The dialer sends first, once it has read the response.
 """
 
 from __future__ import annotations

@@ -6,7 +6,7 @@ that states its `name=` has none, and neither has a run that is started by name:
 Another module alone proves nothing, since the workflow may have moved, or the starter may declare a stub. It is
 another workflow for certain only if this process has loaded both.
 
-Invariant: records keep the classes apart from the module. Release 0.5.0 takes any name in `origin` for a class.
+Invariant: records keep the classes apart from the module.
 """
 
 from __future__ import annotations

@@ -157,7 +157,9 @@ class SampleCluster:
         if name != leader:
             return replica(shard, leader=leader, following=leader is not None)
         paces = {one: "behind" if one in self.behind and shard != 1 else "following" for one in voters if one != name}
-        peers = [{"node": one, "replica_id": 1, "voter": True, "pace": pace} for one, pace in paces.items()]
+        peers = [
+            {"node": one, "node_id": one, "replica_id": 1, "voter": True, "pace": pace} for one, pace in paces.items()
+        ]
         return replica(shard, leader=leader, following=True, role="leader", peers=peers)
 
     def verdict(self) -> dict[str, Any]:

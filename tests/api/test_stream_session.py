@@ -367,7 +367,7 @@ def test_answers_with_routes_are_bounded_too(monkeypatch: pytest.MonkeyPatch) ->
     assert {reply.code for reply in reported if isinstance(reply, Refused)} == {Code.OVERLOADED}
 
 
-def test_the_shorter_frames_of_older_clients_and_nodes_are_understood() -> None:
+def test_a_frame_may_omit_trailing_fields_or_have_more() -> None:
     assert decode_requests(msgspec.msgpack.encode([[4, 9]])) == [GetRoutes(9, 0, 0)]
     assert decode_replies(msgspec.msgpack.encode([[4, 9, 1, {"default": 1}, []]])) == [
         Routes(9, 1, {"default": 1}, [], (), whole=True)

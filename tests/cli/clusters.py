@@ -14,8 +14,6 @@ from kvstore.testing import LocalCluster
 
 async def settled(cluster: LocalCluster) -> None:
     async def passes() -> bool:
-        if not all(node.host.environment.cluster_version.at_least("0.3.0") for node in cluster.nodes.values()):
-            return False
         reports = [await cluster.nodes["n1"].admin.check_consistency(shard) for shard in (1, 2)]
         return all(report["status"] == "consistent" for report in reports)
 

@@ -71,12 +71,12 @@ def test_a_check_with_partial_input_is_skipped():
         return [(one.checks[0], one.accepted) for one in found.skipped]
 
     whole = Backlog(Counter(), True, Counter(), Counter(), [], frozenset(), True)
-    assert skipped(backlog=whole, keyspaces=[{"name": "default"}, {"name": "k8s", "kind": "etcd"}]) == []
+    assert skipped(backlog=whole, keyspaces=[row("default", 0), row("k8s", 0, kind="etcd")]) == []
     assert skipped(meta=None) == [("no_quorum", False)]
     assert skipped(led={}) == [("lagging", False)]
     assert skipped(backlog=whole._replace(all_paused=False)) == [("runs_paused", False)]
     assert skipped(backlog=whole._replace(all_queues=False)) == [("runs_unserved", False)]
-    assert skipped(keyspaces=[{"name": "shop"}]) == [("runs_paused", True)]
+    assert skipped(keyspaces=[row("shop", 0)]) == [("runs_paused", True)]
 
 
 def test_keys_without_a_route_are_not_called_available():

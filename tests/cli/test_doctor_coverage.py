@@ -85,13 +85,14 @@ def with_replica(**fields):
 REPORT = {"shard": 2, "index": 9, "replicas": [], "majority_hash": None}
 GROUP = {"id": 7, "replicas": [], "large_group": {"name": "{a}", "bytes": 80 << 20}}
 CUT = {"name": "a", "has_cut": True, "age_seconds": 301}
-ARCHIVE = {"location": "/a", "age_limit_seconds": 300, "keyspaces": [CUT]}
+ARCHIVE = {"location": "/a", "age_limit_seconds": 300, "keyspaces": [CUT], "restored": False}
+ARCHIVE |= dict.fromkeys(("prune_error", "replaced_seconds", "shared_with"))
 TIME_OFF = {"ahead_ms": 5_100, "behind_ms": 0}
 ALERTS = {
     "KvstoreNodeDown": ("node_down", killed),
     "KvstoreNodeNotScraped": ("node_down", lambda: killed(heal=False)),
     "KvstoreNodeUnhealthy": ("dropouts", lambda: node_with(health={"reasons": [{"kind": "dropouts", "text": "…"}]})),
-    "KvstoreNoLeader": ("no_leader", lambda: with_replica(leader=None)),
+    "KvstoreNoLeader": ("no_leader", lambda: with_replica(leader=None, following=False)),
     "KvstoreLeaderChanges": ("leader_changes", lambda: counting("leaderships", 5_000)),
     "KvstoreReplicaStopped": ("replica_failed", lambda: with_replica(problem="corrupt")),
     "KvstoreReplicasInconsistent": (
@@ -157,7 +158,7 @@ def test_a_pool_that_stays_full(pool, used, shed, warns):
     memory = {
         "budget_bytes": 9,
         "used_bytes": None,
-        "pools": {pool: {"used_bytes": used, "size_bytes": 100, "shed": shed}},
+        "pools": {pool: {"used_bytes": used, "size_bytes": 100, "available_bytes": 100, "shed": shed}},
     }
     assert checks(having(statuses={"n2": status(memory=memory)})) == [("pool_full", WARNING)] * warns
     memory["pools"][pool] |= {"size_bytes": 1_000, "available_bytes": 100}  # other pools hold the rest

@@ -28,7 +28,7 @@ def test_a_light_keyspace_that_is_shedding_is_not_left_out():
 
 def test_doctor_warns_before_the_limit_on_leases():
     one = evidence()
-    one.keyspaces = [{"name": "old"}, row("few", 0, leases=9), row("many", 0, leases=KEYSPACE_LEASES_MAX - 1)]
+    one.keyspaces = [row("few", 0, leases=9), row("many", 0, leases=KEYSPACE_LEASES_MAX - 1)]
     assert checks(one) == [("many_leases", WARNING)]
 
 

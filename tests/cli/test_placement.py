@@ -182,7 +182,6 @@ def test_can_stop_fails_unless_the_driver_says_yes() -> None:
         (progress | {"needed_by": [1, 7]}, "shard 1, 7 would have no majority"),
         (progress | {"unheard": ["n3"]}, "no report from n3"),
         (progress | {"ready": False}, "has just started"),
-        (drain(), "older than 0.4.0"),
     ):
         with recording_server(answer, under="/v1/hosts") as (url, _):
             assert says in Kvctl(url).error("node", "can-stop", "--host", "n2", exit_code=1)

@@ -27,7 +27,7 @@ def findings(cluster=None, **offsets):
     one.statuses = {
         "n1": status(store_time=right),
         "n2": status(store_time=right | offsets),
-        "n3": status(version="0.4.0"),
+        "n3": status(),
     }
     return [finding for finding in diagnose(one) if finding.check == "store_time"]
 

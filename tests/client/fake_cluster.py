@@ -277,7 +277,6 @@ class Peer:
         if isinstance(frame, Hello):
             assert not self._greeted
             self._greeted = True
-            history = cluster.on_watch is not None
             self.push(
                 Welcome(
                     cluster.protocol,
@@ -285,7 +284,8 @@ class Peer:
                     cluster.id,
                     cluster.stamp(),
                     cluster.limits_dict(),
-                    history=history,
+                    forwards=True,
+                    history=True,
                     node_frames=cluster.node_frames,
                 )
             )

@@ -12,10 +12,8 @@ import pytest
 from kvstore.api.rest.ranges import LISTING_SCANS_MAX
 from kvstore.base.limits import KEY_BYTES_MAX, SCAN_BYTES_MAX
 from kvstore.client import Folder, Forbidden, Invalid, SyncClient
-from kvstore.testing.process_cluster import ProcessCluster
 from tests.operations.folders import expected, names
 from tests.service.secured import secured, token
-from tests.upgrade.programs import RELEASE_0_4, program_of
 
 LONGEST = b"a/" + b"k" * (KEY_BYTES_MAX - 2)
 KEYS = [b"a", b"a/", b"a//", b"a/b::c", b"a/b/c", LONGEST, b"a0", "é→1".encode(), b"\xfe/\x00", b"\xff\xff", b"\xff/x"]
@@ -139,20 +137,6 @@ async def test_a_transaction_may_stop_at_a_key_of_the_greatest_length():
             return names(await txn.children(limit=1)), names(await txn.children("a/", after=LONGEST))
 
         assert await kv.transact(list_and_write) == ([(b"a/", True)], [(b"a/z", False)])
-
-
-@pytest.mark.slow
-async def test_a_shard_that_an_earlier_release_leads_is_listed(tmp_path):
-    (tmp_path / "nodes").mkdir()
-    cluster = ProcessCluster(tmp_path / "nodes", nodes=2)
-    cluster["n1"].surroundings = program_of(RELEASE_0_4)
-    async with cluster, cluster.client() as kv:
-        await cluster.keep_leaders()
-        await cluster.transfer("n1", 2, "n1")
-        await kv.put_many(dict.fromkeys(KEYS, b""))
-        assert await listed(kv.children(keys_only=True)) == expected(KEYS, b"", b"/")
-        page = await cluster.get("n2", "/v1/kv/default?prefix=a/&delimiter=/&keys_only=true")
-        assert (page["folders"], page["cursor"]) == ([{"key": "a//"}, {"key": "a/b/"}], None)
 
 
 async def test_grants_and_bad_arguments():

@@ -10,7 +10,6 @@ from pathlib import Path
 from typing import Any
 
 import aiohttp
-import msgspec
 import pytest
 
 from jepsen.sim.loop import simulated
@@ -124,26 +123,12 @@ async def test_a_hanging_address_delays_only_the_first_call() -> None:
     loop = asyncio.get_running_loop()
     async with Client(ENTRY, connector=balancer) as kv:
         await kv.routes()
-        (entry,) = [link for link in kv._dispatcher.nodes if link.is_open]
-        entry.welcome = msgspec.structs.replace(entry.welcome, forwards=True)
         cluster.lead(2, "n2")  # the client still believes in n1, so n2's answers look forwarded
         began = loop.time()
         for _ in range(10):
             await kv.put("a", "1")
         assert loop.time() - began < DIAL_PATIENCE_SECONDS + 0.05
         assert [frame.forward for frame in cluster.frames()] == [True] * 10
-
-
-@simulated
-async def test_nodes_that_cannot_forward() -> None:
-    cluster = Cluster()
-    leader, follower = cluster.nodes["n1"].address, cluster.nodes["n2"].address
-    # Without latency, no retry is in flight at the deadline. If one is, the outcome is rightly unknown.
-    async with Client(ENTRY, connector=Balancer([follower], network=MemoryConnector(cluster, latency=0))) as kv:
-        with pytest.raises(Unavailable, match=r"does not resolve; n2 needs version 0\.3"):
-            await kv.put("a", "1")
-    async with Client(ENTRY, connector=Balancer([follower, leader], network=MemoryConnector(cluster))) as kv:
-        assert await kv.put("a", "1") == 1
 
 
 @simulated

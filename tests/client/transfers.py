@@ -1,7 +1,5 @@
 """A transaction between two keys, and a cluster that has them in two shards."""
 
-import pytest
-
 from kvstore.wire.stream import Mutate
 from tests.client.fake_cluster import Cluster
 
@@ -13,6 +11,5 @@ async def transfer(source, target, txn):
 
 def two_shards(commits=None):
     cluster = Cluster(splits=(b"m",))
-    cluster.on_watch = pytest.fail  # makes the nodes announce version 0.3
     cluster.script = lambda node, frame: commits if isinstance(frame, Mutate) else None
     return cluster

@@ -14,7 +14,6 @@ import subprocess
 from pathlib import Path
 from types import SimpleNamespace
 
-import msgspec
 import pytest
 
 from kvstore.cli.transfer import etcd_file, etcd_import
@@ -22,8 +21,6 @@ from kvstore.etcd_snapshot import pages
 from kvstore.etcd_snapshot.contents import Contents
 from kvstore.etcd_snapshot.reader import BadSnapshot, Database, valid_metas
 from kvstore.remote.failure import CommandFailed
-from kvstore.remote.rest import Rest
-from kvstore.restore.upload import Uploader
 from tests.cli.conftest import Kvctl
 from tests.etcd.clients import GrpcClient
 from tests.etcd.servers import EtcdCluster, run_etcd
@@ -114,29 +111,14 @@ def test_a_snapshot_of_etcd_3_4(cluster, ctl):
     assert lease.ttl == 3_600
 
 
-@pytest.mark.parametrize("upgraded", [True, False])
-def test_a_checkpointed_lease_starts_with_its_remaining_time(cluster, ctl, saved, tmp_path, monkeypatch, upgraded):
+def test_a_checkpointed_lease_starts_with_its_remaining_time(cluster, ctl, saved, tmp_path):
     """etcd's first checkpoint takes five minutes, so one is written over a TTL of the same length."""
     data = saved.snapshot.read_bytes()[: -pages.HASH_BYTES]
     data = data.replace(b"\x08\x05\x10\x80\x80\x80\x80\x01", b"\x08\x05\x10\x90\x1c\x18\xac\x02")
-    send, get = Uploader._send, Rest.get
-
-    async def to_an_older_cluster(uploader, endpoint, body, method):
-        if body and len(msgspec.msgpack.decode(body)) > 7:
-            raise CommandFailed("UNAVAILABLE", "refused")
-        return await send(uploader, endpoint, body, method)
-
-    async def from_an_older_cluster(rest, path, kind):
-        return {"cluster_version": "0.3.0"} if path == "/v1/status" else await get(rest, path, kind)
-
-    if not upgraded:
-        monkeypatch.setattr(Uploader, "_send", to_an_older_cluster)
-        monkeypatch.setattr(Rest, "get", from_an_older_cluster)
-    keyspace = f"checkpoint-{upgraded:d}"
-    result = ctl("import", written(tmp_path, data), "--keyspace", keyspace)
-    with cluster.sync_client(keyspace=keyspace) as client:
+    ctl("import", written(tmp_path, data), "--keyspace", "checkpoint")
+    with cluster.sync_client(keyspace="checkpoint") as client:
         lease = client.lease_info(5)
-    assert (lease.ttl, lease.remaining <= 300, "full TTL" in result.stderr) == (3_600, upgraded, not upgraded)
+    assert (lease.ttl, lease.remaining <= 300) == (3_600, True)
 
 
 @pytest.mark.parametrize("form", ["member", "torn-0", "torn-1", "stdin", "xz"])

@@ -123,22 +123,12 @@ async def test_a_copy_is_refused_also_while_its_original_restarts(cluster, monke
     assert reported(cluster.nodes["n1"]) == []
 
 
-async def test_a_copy_finds_an_original_that_has_moved_or_that_runs_an_older_release(cluster):
+async def test_a_copy_finds_an_original_that_has_moved(cluster):
     old = cluster.address("n2")
-    copies = [await copy_at_rest(cluster, listen=old), Copy(cluster, listen=old)]
+    copy = await copy_at_rest(cluster, listen=old)
     cluster._addresses["n2"] = new = f"127.0.0.1:{free_port()}"
     await restart(cluster)
-    await copies[0].is_refused(f"already running at {new}")
-
-    def knows_the_move(node):
-        records = node.admin.local_records()  # None during an election
-        return records is not None and records.named("n2").record.address == new
-
-    await until(lambda: all(map(knows_the_move, cluster.nodes.values())))
-    for node in cluster.nodes.values():
-        for operation in ("whereabouts", "note_duplicate"):
-            del node.admin.dispatcher._handlers[operation]
-    await copies[1].is_refused(f"already running at {new}")
+    await copy.is_refused(f"already running at {new}")
 
 
 async def test_a_copy_that_is_older_than_the_last_start_waits_for_an_operator(cluster):

@@ -1,6 +1,5 @@
 """Each keyspace's cost, shed work and open resources, from the nodes' counters to the API."""
 
-import msgspec
 import pytest
 
 from kvstore.admin.tenant_usage import LEASE_BYTES, Ledger, Report, ShardSize, Smoother, Usage
@@ -23,26 +22,6 @@ def test_rates_follow_the_counters_and_are_never_negative():
     assert smoother.rates({1: (2_000, 200)}, 20) == {1: pytest.approx((100, 10))}
     assert smoother.rates({1: (0, 400)}, 20) == {1: pytest.approx((0, 10), abs=1e-3)}
     assert smoother.rates({1: (0, 400)}, 20) == {}
-
-
-def test_reports_are_exchanged_with_nodes_of_0_3():
-    class OldSize(msgspec.Struct, array_like=True):
-        shard: int
-        leader: bool
-        flushed_bytes: int
-        unflushed_bytes: int
-
-    class OldReport(msgspec.Struct):
-        node: str
-        sizes: list[OldSize]
-        rates: dict[int, tuple[float, float]]
-
-    def sent(report, kind):
-        return msgspec.convert(msgspec.json.decode(msgspec.json.encode(report)), kind, str_keys=True)
-
-    old = OldReport("a", [OldSize(2, True, 7, 0)], {1: (3.0, 0.0)})
-    assert sent(Report("a", [ShardSize(2, True, 7, 0, 5)], old.rates, {1: (9.0, 1.0)}, {1: 2}), OldReport) == old
-    assert sent(old, Report) == Report("a", [ShardSize(2, True, 7, 0)], old.rates)
 
 
 @pytest.mark.slow

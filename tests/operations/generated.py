@@ -19,7 +19,7 @@ def _value(kind, rng, depth):
         case inspect.StructType() | inspect.NamedTupleType():
             return kind.cls(*[_value(field.type, rng, depth + 1) for field in kind.fields])
         case inspect.UnionType(types=(inspect.StrType(), inspect.StructType(cls=cls))) if cls is ScopedOwner:
-            return ""  # the service sets a ScopedOwner, and only once no member runs 0.3
+            return ""  # the service sets a ScopedOwner
         case inspect.UnionType():
             return _value(rng.choice(kind.types), rng, depth)
         case inspect.ListType():

@@ -166,7 +166,7 @@ def test_origins_of_0_5_are_compared_by_their_classes(define):
     assert origins.clash("process", 1, method, ("Other",)).certain
 
 
-def test_a_record_shows_release_0_5_only_the_classes(define):
+def test_a_record_keeps_the_classes_apart_from_the_module(define):
     run = new_run("run", "process", nonce="n", now=0)
     for origin, classes in ((define("billing", source=METHOD).origin, ("Service",)), (define("shipping").origin, ())):
         stored = decode(Run, encode(origins.noted_in(run, origin)))

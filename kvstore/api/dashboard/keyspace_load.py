@@ -1,6 +1,6 @@
 """Ranks keyspaces by load, for the dashboard, `kvctl top` and `kvctl doctor`.
 
-Invariant: tenants.js applies the same rules. Rows from nodes older than 0.4 have no cost.
+Invariant: tenants.js applies the same rules.
 """
 
 from __future__ import annotations
@@ -19,12 +19,12 @@ def is_throttled(row: documents.KeyspaceUsage) -> bool:
 
 def is_shedding(row: documents.KeyspaceUsage) -> bool:
     """Whether its work is refused for overload. A rate limit that refuses work does what it was set for."""
-    return row.get("shed_per_second", 0) > WARN.shed_cost and not is_throttled(row)
+    return row["shed_per_second"] > WARN.shed_cost and not is_throttled(row)
 
 
 def demand(row: documents.KeyspaceUsage) -> float:
     """The cost per second that it asks of the replicas."""
-    return float(row.get("cost_per_second", 0) + (0 if is_throttled(row) else row.get("shed_per_second", 0)))
+    return float(row["cost_per_second"] + (0 if is_throttled(row) else row["shed_per_second"]))
 
 
 def heaviest(rows: Iterable[documents.KeyspaceLoad]) -> list[documents.KeyspaceLoad]:

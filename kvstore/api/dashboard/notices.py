@@ -26,7 +26,7 @@ def notices(beat: documents.Beat) -> Iterator[Notice]:
     for row in rows:
         for text in _of_node(row, median_ms):
             yield Notice(level=WARNING, text=f"{row['name']}: {text}", subject="node", node=row["name"])
-    if any(map(is_shedding, keyspaces := beat.get("keyspaces", []))):
+    if any(map(is_shedding, keyspaces := beat["keyspaces"])):
         text = f"overloaded: the heaviest keyspace is {keyspaces[0]['name']}"
         yield Notice(level=WARNING, text=text, subject="keyspaces", node="")
     if len(versions := {row["version"] for row in rows if row["answers"] and row["version"]}) > 1:
@@ -38,7 +38,7 @@ def notices(beat: documents.Beat) -> Iterator[Notice]:
 def _of_node(row: documents.NodeRow, median_ms: int) -> Iterator[str]:
     if is_short_of_space(row) and not row["disk_full"]:
         yield f"{(row['capacity_bytes'] - row['used_bytes']) / GIB:,.1f} GiB of disk space left"
-    if disk := row.get("disk"):
+    if disk := row["disk"]:
         if disk["findings"] and all(one["repaired_ms"] for one in disk["findings"]):
             yield "disk damage repaired"
         if 0 < disk["scrub"]["age_limit_seconds"] < disk["scrub"]["age_seconds"]:

@@ -47,7 +47,7 @@ function showLost() {
 function showSecurity() {
   const names = new Map();
   for (const node of cluster.nodes) {
-    for (const warning of node.security_warnings ?? []) names.set(warning, [...(names.get(warning) ?? []), node.name]);
+    for (const warning of node.security_warnings) names.set(warning, [...(names.get(warning) ?? []), node.name]);
   }
   const banner = byId("security");
   banner.hidden = !names.size;

@@ -79,7 +79,7 @@ def troubles(verdict: Verdict | None) -> dict[int, Trouble]:
 
 def standing_of(row: documents.NodeRow, verdict: Verdict | None) -> Standing:
     kinds = [one["kind"] for one in (verdict["reasons"] if verdict else ()) if row["name"] in one["nodes"]]
-    if row.get("replacing") or Fault.REPLACING in kinds:
+    if row["replacing"] or Fault.REPLACING in kinds:
         return Standing(text="replacing", level=WARNING, up=False)
     if row["state"] in ("dead", "left") or row["answers"] is False or Fault.DOWN in kinds:
         return Standing(text="no answer" if row["state"] == "alive" else row["state"], level=BAD, up=False)
@@ -90,7 +90,7 @@ def standing_of(row: documents.NodeRow, verdict: Verdict | None) -> Standing:
             if kind == Fault.UNHEALTHY:
                 text = _OF_AILMENTS.get(next(iter(reasons_of(row)), ""), text)
             return Standing(text=text, level=BAD if kind in SEVERE else WARNING, up=True)
-    if row.get("slow"):
+    if row["slow"]:
         return Standing(text="slow", level=WARNING, up=True)
     return (
         Standing(text="draining", level=INFO, up=True)

@@ -9,7 +9,7 @@ function isShedding(row) { return row.shed_per_second > WARN.shed_cost && !isThr
 
 function tenantState(row) {
   if (row.suspended) return ["bad", "suspended"];
-  if (row.alarms?.length) return ["bad", `alarm ${row.alarms.join(",")}`];
+  if (row.alarms.length) return ["bad", `alarm ${row.alarms.join(",")}`];
   if (row.quota_bytes && row.used_bytes >= row.quota_bytes) return ["bad", "over quota"];
   if (row.restoring) return ["warning", "restoring"];
   if (isShedding(row)) return ["warning", "shedding"];

@@ -27,6 +27,6 @@ WARN = WarnLevels()
 
 
 def is_short_of_space(row: documents.NodeRow) -> bool:
-    if space := row.get("space"):
+    if space := row["space"]:
         return space["free_bytes"] < space["low_bytes"]
     return row["used_bytes"] > WARN.disk_used * row["capacity_bytes"] > 0

@@ -59,7 +59,7 @@ class Administration:
             if (target := names.get(request.targetID)) is None:
                 raise errors.BAD_TRANSFEREE()
             audit["name"] = target
-            with suppress(KVError):  # without a driver, or with an older one, the move still works
+            with suppress(KVError):  # without a driver, the move still works
                 await self._admin.placement.keep_in_place(route.id)
             try:
                 await self._admin.transfer(route.id, target)

@@ -74,7 +74,7 @@ from kvstore.transport.peer_dialer import PLAINTEXT, PeerDialer
 logger = logging.getLogger(__name__)
 
 BYTES_PER_SECOND_MAX = 64 * MIB
-FORWARD_HEADER = "Kvstore-Forward"  # not a query parameter, because 0.2 nodes refuse unknown ones
+FORWARD_HEADER = "Kvstore-Forward"
 STREAMS_MAX = 8  # so one keyspace can have four
 READ_SECONDS = 40.0  # a replica may wait for a flush before it answers
 PROGRESS_BYTES = 16 * MIB  # 28 kB/s: the parallel streams of one backup may share a slow link

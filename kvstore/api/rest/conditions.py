@@ -87,7 +87,6 @@ def conditional_put(seq: int, key: bytes, value: bytes, expected: tuple[int | No
 
 
 def with_ttl(write: Put | Cas, ttl_ms: int) -> Put | Cas:
-    """Without a TTL the write keeps its type, which older nodes can decode."""
     if not ttl_ms:
         return write
     if isinstance(write, Put):

@@ -1,7 +1,4 @@
-"""TOKEN:KEY, the text form of a fence: a write applies only while the create revision of KEY is TOKEN.
-
-It is a query parameter because an older node refuses unknown parameters, but would ignore a header.
-"""
+"""TOKEN:KEY, the text form of a fence: a write applies only while the create revision of KEY is TOKEN."""
 
 from __future__ import annotations
 

@@ -116,7 +116,7 @@ async def rewind(
             if asks:
                 await confirm(f"Write {counted(plan.writes, 'change')}?")
             if not dry_run:
-                rate_limit = keyspace.get("rate_limit", 0) if keyspace else 0
+                rate_limit = keyspace["rate_limit"] if keyspace else 0
                 await _write(target, client, plan, past, document, rate_limit=rate_limit)
             elif target.json:
                 print_json(document)
@@ -192,14 +192,14 @@ def _preview_json(target: Target, past: Past, plan: RewindPlan, *, dry_run: bool
 def _warnings(keyspace: documents.Keyspace | None, past: Past, plan: RewindPlan, clock: float) -> Iterator[str]:
     if keyspace and past.keyspace_number not in (None, keyspace["number"]):
         yield "the cut is of another keyspace with this name: it was deleted and created again, or is another cluster's"
-    if past.source == "history" and plan.writes and keyspace and (retained := keyspace.get("history_seconds")):
+    if past.source == "history" and plan.writes and keyspace and (retained := keyspace["history_seconds"]):
         left = max(0, past.moment_ms / 1_000 + retained - clock)
         if left < HISTORY_WARNING_SECONDS:
             keep = f"kvctl keyspaces set {keyspace['name']} --history 24h"
             yield f"this history expires in about {duration_text(left)}; to keep it for a rerun: {keep}"
     if plan.counts["delete"] == plan.counts.total() > 0:
         yield "the range was empty at that time, so this deletes all its keys"
-    if keyspace and plan.writes and 0 < keyspace.get("quota_bytes", 0) < keyspace["used_bytes"] + plan.growth_bytes:
+    if keyspace and plan.writes and 0 < keyspace["quota_bytes"] < keyspace["used_bytes"] + plan.growth_bytes:
         yield f"adding {bytes_text(max(0, plan.growth_bytes))} may exceed the keyspace's quota"
 
 

@@ -116,7 +116,7 @@ class Archive(_Record, frozen=True, kw_only=True):
     host: str  # runs the follower
     s3_endpoint: str = ""
     s3_instance_role: bool = False
-    standby: bool | msgspec.UnsetType = msgspec.UNSET  # left out unless it is set, because 0.5 would refuse the file
+    standby: bool | msgspec.UnsetType = msgspec.UNSET  # left out unless it is set
 
     def __post_init__(self) -> None:
         if self.s3_endpoint and not _ENDPOINT.fullmatch(self.s3_endpoint):

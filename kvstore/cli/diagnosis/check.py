@@ -92,7 +92,7 @@ async def _check_all(target: Target, rest: Rest) -> AsyncIterator[Outcome]:
                 yield await _check(rest, shard, keep_going=True) if rounds_left else _incomplete(shard, "it is too new")
     async with quick:
         status = await quick.get("/v1/status", documents.Status)
-    for name in status.get("incomplete_keyspaces", ()):
+    for name in status["incomplete_keyspaces"]:
         yield _incomplete(None, f"some keys of keyspace {name} have no known replica on a running node")
 
 

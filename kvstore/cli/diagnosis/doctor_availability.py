@@ -119,7 +119,7 @@ def cut_off(evidence: Evidence) -> Iterator[Finding]:
     known |= doctor_damage.stopped_shards(evidence).keys()
     for name, status in sorted(evidence.statuses.items()):
         replicas = [one for one in status["shards"] if one["id"] not in known and not one["problem"]]
-        lost = [one for one in replicas if one["leader"] is None and not (one.get("following") or one.get("retired"))]
+        lost = [one for one in replicas if one["leader"] is None and not (one["following"] or one.get("retired"))]
         if shards := [one["id"] for one in lost]:
             yield Finding(
                 check="no_leader",
@@ -138,7 +138,7 @@ def nodes_down(evidence: Evidence) -> Iterator[Finding]:
     for node in evidence.observed.nodes.values():
         if node.is_up and node.row["state"] != "suspect":
             continue
-        if node.row.get("replacing") or is_replacing(node.row.get("node_id"), evidence.statuses.values()):
+        if node.row["replacing"] or is_replacing(node.row["node_id"], evidence.statuses.values()):
             yield Finding(
                 check="node_replacing",
                 level=WARNING,
@@ -172,7 +172,7 @@ def nodes_down(evidence: Evidence) -> Iterator[Finding]:
 
 def late_nodes(evidence: Evidence) -> Iterator[Finding]:
     for node in evidence.observed.nodes.values():
-        if node.is_up and node.row.get("slow") and node.row["state"] == "alive":
+        if node.is_up and node.row["slow"] and node.row["state"] == "alive":
             yield Finding(
                 check="node_slow",
                 level=WARNING,

@@ -23,7 +23,7 @@ _NEXT_FOR_ROLE = {
 def archives(evidence: Evidence) -> Iterator[Finding]:
     for archive in evidence.archives:
         url = shlex.quote(archive["location"])
-        if (seconds := archive.get("replaced_seconds")) is not None:
+        if (seconds := archive["replaced_seconds"]) is not None:
             yield Finding(
                 check="archive_replaced",
                 level=WARNING,
@@ -36,7 +36,7 @@ def archives(evidence: Evidence) -> Iterator[Finding]:
                     f"if the new archive is intended: kvctl archive forget {url}",
                 ],
             )
-        if history := archive.get("shared_with"):
+        if history := archive["shared_with"]:
             yield Finding(
                 check="archive_shared",
                 level=WARNING,
@@ -44,7 +44,7 @@ def archives(evidence: Evidence) -> Iterator[Finding]:
                 why="if it is an old site that has returned, both clusters take writes; restores now need --history",
                 next=[f"kvctl archive list {url}", "stop the cluster that is not in use, or give it another location"],
             )
-        if error := archive.get("prune_error"):
+        if error := archive["prune_error"]:
             yield Finding(
                 check="archive_not_pruned",
                 level=WARNING,
@@ -68,7 +68,7 @@ def archives(evidence: Evidence) -> Iterator[Finding]:
             why=f"newer writes cannot be restored from it, for this keyspace{others}",
             next=[
                 f"the cluster was restored from it, and has no follower yet: kvctl archive follow {url}"
-                if archive.get("restored")
+                if archive["restored"]
                 else "on the follower's machine: systemctl status kvstore-archive; journalctl -u kvstore-archive -n 50",
                 f"if it was stopped on purpose: kvctl archive forget {url}",
             ],

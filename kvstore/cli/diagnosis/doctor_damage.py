@@ -132,14 +132,14 @@ def stopped_shards(evidence: Evidence) -> dict[int, tuple[tuple[str, ...], tuple
     voters = {shard.id: shard.voters for shard in evidence.groups}
     led, failed = set(), set()
     for name, status in evidence.statuses.items():
-        has_witness = any(replica.get("witness") for replica in status["shards"])
+        has_witness = any(replica["witness"] for replica in status["shards"])
         for replica in status["shards"]:
             if replica["damaged"]:  # it lost part of its log, and does not vote
                 damaged.setdefault(name, set()).add(replica["id"])
             if replica["applied"] == 0 and has_witness:  # the other half of a split that the witness did not apply
                 damaged.setdefault(name, set()).add(replica["id"])
                 failed.add((name, replica["id"]))
-            elif replica["problem"] and not replica.get("witness"):
+            elif replica["problem"] and not replica["witness"]:
                 failed.add((name, replica["id"]))
             elif replica["role"] == "leader":
                 led.add(replica["id"])

@@ -193,7 +193,7 @@ class RouteKeeper:
             self._shunned = link
             return LISTEN_FAILED_SECONDS
         if answer.version == version and self._loop.time() < began + LISTEN_SECONDS / 2:
-            self._shunned = link  # it is shutting down, or too old to support long polls
+            self._shunned = link  # it is shutting down
             return LISTEN_FAILED_SECONDS
         return 0.0
 

@@ -30,7 +30,7 @@ SETTLE_SECONDS = 0.25
 HORIZONS_MAX = 1_000
 SWEEP_KEYS_MAX = 5_000  # per range. The dispatchers work off a longer one first
 SENDS_MAX = 64  # at a time, per range
-_AFTER_REVISIONS = 2**63  # a sequence goes in `Ticket.revision`, from which release 0.4.0 also derives a waiter's key
+_AFTER_REVISIONS = 2**63  # a sequence goes in `Ticket.revision`, above any revision
 
 
 @dataclass(slots=True)

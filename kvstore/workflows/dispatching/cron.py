@@ -32,7 +32,7 @@ from kvstore.workflows.worker_tasks import log, now_ms, timer_seconds
 class Cursor(Record, frozen=True):
     schedule: str
     time: Time  # the ticks up to here have been handled
-    seed: str = ""  # random; workers before 0.5.0 drop it
+    seed: str = ""  # random; empty in a record from before 0.5.0
     corrected: int = 0  # the stamp of the last correction that its writer knew; likewise
     started: Time = 0  # the last tick that started a run, if that is before `time`; likewise
 

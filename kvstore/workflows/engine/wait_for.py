@@ -13,7 +13,7 @@ from itertools import islice
 from types import FrameType
 from typing import NamedTuple
 
-PATCH = "asyncio.wait_for starts a task"  # recorded as a patch, since release 0.3.0 ignores those that it does not know
+PATCH = "asyncio.wait_for starts a task"
 _DEPTH = 7  # frames from here to wait_for, through asyncio.timeout
 
 

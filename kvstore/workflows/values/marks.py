@@ -3,7 +3,7 @@
 The step has had its effect, so its result is stored all the same. The mark has the breach and the result's fingerprint,
 by which each reader can tell whether its own type hint restores the value.
 
-Invariant: a mark is kept in `Entry.validated`. Earlier releases cannot read it there, and so use the entry's value.
+Invariant: a mark is kept in `Entry.validated`.
 """
 
 from __future__ import annotations
