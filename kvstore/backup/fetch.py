@@ -22,6 +22,7 @@ from kvstore.base.errors import Compacted, Forbidden, Invalid, KVError, OnlyCopy
 from kvstore.base.limits import KEYSPACE_PREFIX_BYTES, SNAPSHOT_CHUNK_BYTES
 from kvstore.base.position import Position
 from kvstore.base.rate_limit import TokenBucket
+from kvstore.base.retries import doubling, retry
 from kvstore.base.shards import keyspace_range
 from kvstore.base.tasks import Tasks
 from kvstore.operations.snapshots import SnapshotToken
@@ -31,6 +32,8 @@ BASE_STREAMS = 4
 INCREMENT_STREAMS = 16
 TRIES = 8  # per piece: about 25 s of pauses, enough for an election or a restart
 PAUSE_SECONDS = 0.2  # doubles
+_FAILURES = (KVError, StoreError, BackupDamaged)
+_FINAL = (Compacted, Forbidden, Unauthenticated, Invalid, OnlyCopyDamaged)
 
 T = TypeVar("T")
 
@@ -137,21 +140,18 @@ class Fetcher:
 
     async def _persist(self, request: PieceRequest, new_name: Callable[[], str], advance: Advance) -> PieceInfo:
         """A piece holds no stream while it waits to be retried."""
-        tries = 0
-        while True:
-            try:
-                async with self._base_streams if request.since is None else self._increment_streams:
-                    if request.since is not None and request.since == request.revision:
-                        return await self._confirm(request)
-                    return await self._copy(request, new_name(), advance)
-            except (Compacted, Forbidden, Unauthenticated, Invalid, OnlyCopyDamaged):
-                raise
-            except (KVError, StoreError, BackupDamaged):
-                tries += 1
-                if tries == self._tries:
-                    raise
+
+        async def attempt() -> PieceInfo:
+            async with self._base_streams if request.since is None else self._increment_streams:
+                if request.since is not None and request.since == request.revision:
+                    return await self._confirm(request)
+                return await self._copy(request, new_name(), advance)
+
+        def pause(_: Exception, failures: int) -> float:
             new_name()  # skipping a number tells pruning that a failed upload may have left a file
-            await asyncio.sleep(PAUSE_SECONDS * 2 ** (tries - 1))
+            return doubling(failures, PAUSE_SECONDS)
+
+        return await retry(attempt, _FAILURES, when=lambda e: not isinstance(e, _FINAL), pause=pause, tries=self._tries)
 
     async def _confirm(self, request: PieceRequest) -> PieceInfo:
         """Nothing is stored for an unchanged range. Only its shard knows that it was pinned, and so missed no TTL."""

@@ -8,6 +8,7 @@ import math
 from collections.abc import Awaitable, Callable
 from typing import TypeVar
 
+from kvstore.base.retries import doubling, retry
 from kvstore.client import Client, KVError
 
 T = TypeVar("T")
@@ -38,13 +39,9 @@ class Retrier:
 
     async def until_done(self, action: str, work: Callable[[], Awaitable[T]]) -> T:
         """Even a refusal is retried: an operator can restore a grant or raise a quota."""
-        delay = RETRY_SECONDS_MIN
-        while True:
-            try:
-                return await work()
-            except self._final:
-                raise
-            except Exception as error:
-                self.report(action, error)
-            await asyncio.sleep(delay * self._kv.random.randrange(50, 100) / 100)
-            delay = min(2 * delay, RETRY_SECONDS_MAX)
+
+        def pause(error: Exception, failures: int) -> float:
+            self.report(action, error)
+            return doubling(failures, RETRY_SECONDS_MIN, RETRY_SECONDS_MAX) * self._kv.random.randrange(50, 100) / 100
+
+        return await retry(work, Exception, when=lambda error: not isinstance(error, self._final), pause=pause)

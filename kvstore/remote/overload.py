@@ -2,25 +2,23 @@
 
 from __future__ import annotations
 
-import asyncio
-import time
 from collections.abc import Awaitable, Callable
 from typing import TypeVar
 
 from kvstore.base.errors import Overloaded
+from kvstore.base.retries import retry
 
 PATIENCE_SECONDS = 60.0  # how long to wait while the store refuses every request as overloaded
 
 T = TypeVar("T")
 
 
-async def patiently(call: Callable[[], Awaitable[T]]) -> T:
+def patiently(call: Callable[[], Awaitable[T]]) -> Awaitable[T]:
     """Repeat a call that was refused without effect. The client gives up once the delay exceeds its timeout."""
-    deadline = time.monotonic() + PATIENCE_SECONDS
-    while True:
-        try:
-            return await call()
-        except Overloaded as error:
-            if not error.definite or time.monotonic() > deadline:
-                raise
-            await asyncio.sleep(max(error.retry_after_ms, 10) / 1_000)
+    return retry(
+        call,
+        Overloaded,
+        when=lambda error: error.definite,
+        pause=lambda error, _: max(error.retry_after_ms, 10) / 1_000,
+        seconds=PATIENCE_SECONDS,
+    )

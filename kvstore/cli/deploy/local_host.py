@@ -151,7 +151,7 @@ class LocalHost:
                 raise NotYet(f"this host would refuse the {what} of {name}")
 
     async def _trust(self, path: str, *, node: int = 0) -> Trust:
-        return msgspec.convert((await self._ask(path, documents.Status, node=node)).get("trust", {}), Trust)
+        return msgspec.convert((await self._ask(path, documents.Status, node=node))["trust"], Trust)
 
     async def reserve_stop(self) -> None:
         """Return only if this host may stop now."""
