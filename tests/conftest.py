@@ -15,9 +15,11 @@ import pytest
 from hypothesis import HealthCheck, settings
 
 from kvstore.cli.messages import print_messages
+from kvstore.system.child_process import NO_FIRST_START_FILE
 
 pytest_plugins = ["tests.ci.recorder", "tests.required_tools", "tests.tiers", "tests.timeouts"]
 
+os.environ[NO_FIRST_START_FILE] = "1"  # or every `kvstore serve` would leave a file in the home directory
 FOLDER = Path(__file__).parent
 # Shared fixtures and checks live outside the test files. Their failed assertions should show values too.
 pytest.register_assert_rewrite(*(f"tests.{package.parent.name}" for package in FOLDER.glob("*/__init__.py")))

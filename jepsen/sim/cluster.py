@@ -153,6 +153,7 @@ class SimCluster:
             consistency_check_seconds=self.consistency_check_seconds,
             scrub_seconds=self.scrub_seconds,
             reserve_bytes=0,
+            insecure=True,
             etcd_listen=tuple(f"127.0.0.1:{port}={keyspace}" for port, keyspace in etcd),
         )
         node = SimNode(

@@ -213,7 +213,7 @@ class Reported(Struct):
     gone: tuple[tuple[int, int], ...] = ()
     version: str = ""
     snapshot_bytes_per_second: int = 0
-    keyspaces: dict[str, int] | None = None  # empty if the node knows them all; None from a 0.1 leader
+    keyspaces: dict[str, int] | None = None  # empty if the node knows them all
 
 
 class Operators(TypedDict):
@@ -289,7 +289,7 @@ class Deletions(Struct):
     cluster: str = ""
     keyspaces: list[int] = []
     groups: list[int] = []
-    names: dict[str, int] = {}  # of the keyspaces that exist, as far as the node knows; since 0.5
+    names: dict[str, int] = {}  # of the keyspaces that exist, as far as the node knows
 
 
 @operation(META_SECONDS_MAX, effect=False)
@@ -371,6 +371,10 @@ class NewerPolicy(Struct, omit_defaults=True):
     policy: str | None = None  # base64 of msgpack
 
 
+class Required(Struct):
+    protections: list[str]
+
+
 class Added(Struct):
     skipped: list[str]
 
@@ -391,3 +395,5 @@ def rotate_token(
 def set_credential_expiry(*, name: str, created_ms: int, expires_ms: int) -> documents.Credential: ...
 @operation(META_SECONDS_MAX)
 def import_limits(*, entries: list[TenantEntry]) -> None: ...
+@operation(3.0)
+def requirements(*, node: str, remove: str = "") -> Required: ...

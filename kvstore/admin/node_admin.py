@@ -34,6 +34,7 @@ from kvstore.admin.placement import PlacementAdmin
 from kvstore.admin.policy import PolicyAdmin
 from kvstore.admin.readiness import Readiness
 from kvstore.admin.renewal_backlog import RenewalBacklog
+from kvstore.admin.requirements import RequirementAdmin
 from kvstore.admin.retention import Retention
 from kvstore.admin.rpc import AdminCall, Dispatcher, R
 from kvstore.admin.shards import ShardAdmin
@@ -106,6 +107,7 @@ class NodeAdmin:
         self.archives = ArchiveAdmin(host, self, router.keyspaces.numbers)
         self.sites = SiteAdmin(host, self, router, self.policy)
         self.credentials = CredentialAdmin(environment, self, self.policy, self.keyspaces)
+        self.requirements = RequirementAdmin(environment, peers, self.members)
         self.merges = MergeAdmin(host, self)
         self.consistency = ConsistencyAdmin(host, peers, self.at_leader)
         self.observation = Observation(
@@ -190,6 +192,7 @@ class NodeAdmin:
             *self.defrag.handlers,
             *self._reports.handlers,
             *self.credentials.handlers,
+            *self.requirements.handlers,
             *self.tenants.handlers,
             *self.merges.handlers,
             *self.consistency.handlers,

@@ -33,6 +33,7 @@ from kvstore.api.rest.kv import KeyEndpoint
 from kvstore.api.rest.leases import LeaseEndpoint
 from kvstore.api.rest.placement import PlacementEndpoint
 from kvstore.api.rest.ranges import RangeEndpoint
+from kvstore.api.rest.requirements import RequirementEndpoint
 from kvstore.api.rest.restore import RestoreEndpoint
 from kvstore.api.rest.run_streams import RunStreamEndpoint
 from kvstore.api.rest.schedules import ScheduleEndpoint
@@ -121,6 +122,7 @@ def build_app(
         archives=ArchiveEndpoint(admin.archives, bodies=bodies),
         standby=StandbyEndpoint(admin.sites, limits=limits, bodies=bodies),
         tokens=TokenEndpoint(admin.credentials, bodies=bodies),
+        requirements=RequirementEndpoint(admin.requirements),
         streams=streams,
         events=EventsEndpoint(service, admin, node_name=node_name, cluster_id=cluster_id, writes=dashboard_writes),
         openapi=partial(_serve_description, limits),

@@ -21,6 +21,7 @@ from kvstore.base.limits import (
     Limits,
 )
 from kvstore.base.policy_document import DURATION_SECONDS_MAX
+from kvstore.base.security import PROTECTIONS
 from kvstore.meta.archives import LOCATION_CHARS_MAX
 from kvstore.operations.leases import LEASE_PAGE_MAX
 from kvstore.operations.snapshots import SNAPSHOT_TTL_MS, SNAPSHOT_TTL_MS_MAX, SNAPSHOT_TTL_MS_MIN
@@ -94,6 +95,7 @@ def _path_parameters() -> Json:
         "operator": _path("id", {**_POSITIVE, "maximum": _REVISION_MAX}, "Operator id."),
         "keyspaceName": _path("name", {"type": "string", "pattern": NAME_PATTERN}, "The keyspace's name."),
         "credential": _path("name", {"type": "string", "pattern": NAME_PATTERN}, "A credential's name."),
+        "protection": _path("name", {"type": "string", "enum": list(PROTECTIONS)}, "A protection."),
         "member": _path("name", {"type": "string", "pattern": NAME_PATTERN}, "A node's name."),
         "host": _path("name", {"type": "string", "minLength": 1}, "A host label, or the name of a node without one."),
         "node": _path("node", {"type": "string", "pattern": NAME_PATTERN}, "A node's name."),

@@ -24,6 +24,7 @@ from kvstore.api.rest.leases import LeaseEndpoint
 from kvstore.api.rest.openapi_schemas import BACKUP, JSON, MSGPACK, RAW, Json, reference
 from kvstore.api.rest.placement import PlacementEndpoint
 from kvstore.api.rest.ranges import RangeEndpoint
+from kvstore.api.rest.requirements import RequirementEndpoint
 from kvstore.api.rest.restore import RestoreEndpoint
 from kvstore.api.rest.run_streams import RunStreamEndpoint
 from kvstore.api.rest.schedules import ScheduleEndpoint
@@ -70,6 +71,7 @@ class Endpoints:
     archives: ArchiveEndpoint
     standby: StandbyEndpoint
     tokens: TokenEndpoint
+    requirements: RequirementEndpoint
     streams: StreamEndpoint
     events: EventsEndpoint
     openapi: Handler
@@ -478,6 +480,12 @@ _CREDENTIALS = (
     Route("PUT /v1/policy", Need.ADMIN, lambda api: api.tokens.import_policy, "importPolicy",
           "Add credentials, skipping names in use, and set the listed tenants' limits.",
           _succeeded("PolicyImported"), _ADMIN, "dryRun", body=_json("PolicyDocument"), changes_credentials=True),
+    Route("GET /v1/requirements", Need.MONITOR, lambda api: api.requirements.listing, "listRequirements",
+          "List the protections without which each member refuses to start.",
+          _succeeded("Requirements"), _LIST),
+    Route("DELETE /v1/requirements/{name}", Need.ADMIN, lambda api: api.requirements.remove, "removeRequirement",
+          "Let the members restart without a protection.",
+          _succeeded("Requirements"), _LIST, "protection", changes_credentials=True),
 )
 
 _NODE = (

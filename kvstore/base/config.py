@@ -92,6 +92,7 @@ class NodeConfig:
     initial_cluster: Mapping[str, str] = field(default_factory=dict)  # name -> address, this node included
     join: tuple[str, ...] = ()
     first_start_file: Path | None = None  # while it exists, an empty directory forms no cluster; see meta/first_start
+    new_cluster: bool = False  # form one despite that file
     initial_role: str = "active"  # or "standby": the role of a cluster that this node founds
     labels: Mapping[str, str] = field(default_factory=dict)
     cluster_secrets: tuple[bytes, ...] = field(default=(), repr=False)  # the first signs; all are accepted
@@ -103,7 +104,7 @@ class NodeConfig:
     root_tokens: tuple[str, ...] = field(default=(), repr=False)  # any turns authentication on; two during rotation
     auth_mode: Phase = Phase.REQUIRE  # ACCEPT still serves callers that send no credentials
     audit_log: Path | None = None  # None = the node's log
-    insecure: bool = False  # listen beyond loopback without a secret
+    insecure: bool = False  # run beyond loopback without requiring authentication and TLS
     read_mode: ReadMode = ReadMode.INDEX
     tick_ms: int = 50
     heartbeat_ms: int = 100

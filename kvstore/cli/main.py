@@ -86,6 +86,7 @@ KVCTL: Sections = {
         "keyspaces": ("admin.keyspaces:keyspaces", "List the keyspaces with their usage, or manage one."),
         "tokens": ("admin.tokens:tokens", "Create, list, update, rotate and revoke credentials."),
         "whoami": ("admin.tokens:whoami", "Show your name, role and grants."),
+        "requirements": ("admin.requirements:requirements", "Show or remove the protections that nodes must have."),
         "bundle": ("deploy.bundle:bundle", "Write the files for a secure cluster."),
         "certs": ("admin.certs:certs", "Create TLS certificates."),
     },

@@ -9,6 +9,7 @@ Invariant: `identity.cluster` is written after the initial state and log of ever
 Invariant: all founders store the same list, because only the lowest name creates one, and only once.
 Invariant: the list alone determines which founders get a replica.
 Invariant: no list is created while a founder has had data before (`first_start`).
+Invariant: a node enters a cluster only if it requires every protection that the nodes it has asked require.
 """
 
 from __future__ import annotations
@@ -25,6 +26,7 @@ from kvstore import __version__
 from kvstore.base.config import NodeConfig
 from kvstore.base.errors import DuplicateName, KVError, StartedTooEarly, StartRefused, Unauthenticated, Unavailable
 from kvstore.base.ids import DEFAULT_KEYSPACE, DEFAULT_SHARD, META_SHARD, SYSTEM_KEYSPACE, random_id
+from kvstore.base.security import flags_for, lacking, named
 from kvstore.base.shards import Replica, ShardDescriptor, keyspace_range
 from kvstore.base.versions import order
 from kvstore.meta.first_start import founding_obstacle
@@ -47,8 +49,9 @@ class FoundingState(msgspec.Struct, frozen=True):
     node: str
     cluster: str  # empty until bootstrapped
     founders: Founders
-    version: str = ""  # the node's before the cluster exists, then the cluster's; 0.2 sends none
-    obstacle: str = ""  # why the node takes no part in a new cluster; sent from 0.6
+    version: str = ""  # the node's before the cluster exists, then the cluster's; node/older_peers reads any release's
+    obstacle: str = ""  # why the node takes no part in a new cluster
+    required: tuple[str, ...] | None = None  # protections (meta/requirements); None from 0.6
 
 
 class PeerApi(Protocol):
@@ -129,6 +132,13 @@ class Founding:
                 "that the other nodes are running and the addresses are correct, then restart this node"
             ) from None
 
+    def _refuse_if_weaker(self, peer: FoundingState) -> None:
+        if missing := lacking(self._config, peer.required or ()):
+            raise StartRefused(
+                f"{peer.name} requires {named(missing)}, so a new node must too: give it "
+                f"{flags_for(self._config, missing)}"
+            )
+
     def _founded(self, founders: Founders, cluster: str, version: str) -> NodeIdentity:
         return msgspec.structs.replace(self._identity, cluster=cluster, founders=founders, cluster_version=version)
 
@@ -147,6 +157,7 @@ class Founding:
                     raise StartRefused(
                         f"the node at {others[name]} is named {answer.name!r}, not {name!r}: check --initial-cluster"
                     )
+                self._refuse_if_weaker(answer)
                 states[name] = answer
             elif isinstance(answer, KVError):
                 unreachable[name] = answer.message if isinstance(answer, Unauthenticated) else ""
@@ -179,6 +190,7 @@ class Founding:
         last = Unavailable("no address to join")
         for address in addresses:
             try:
+                self._refuse_if_weaker(await self._api.founding(address))
                 cluster = await self._api.join(
                     address,
                     name=config.name,

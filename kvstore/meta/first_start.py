@@ -1,4 +1,4 @@
-"""--first-start-file: remembers outside the data directory that this node has been a member of a cluster.
+"""The first-start file, which remembers outside the data directory that this node has been a member of a cluster.
 
 An empty directory looks the same at a first start and after a lost volume. This file tells them apart. Only its
 presence counts, so no power cut can corrupt it, and the nodes of a host or of a cluster may share one.
@@ -7,19 +7,24 @@ Beside it, FILE.NAME has that node's id and its number of starts. A directory wi
 as the one that a move to another disk leaves beneath the mount point.
 
 Invariant: the file is durable before the node serves, unless it cannot be written, which each start then logs.
-Invariant: unless the file is certainly absent, a node takes no part in making a new cluster. It may still join one.
+Invariant: unless the file is certainly absent and can be created, a node takes no part in making a new cluster without
+           --new-cluster. It may still join one.
 Invariant: a start is durable in the directory before FILE.NAME counts it, and a refused start counts in neither.
 """
 
 from __future__ import annotations
 
 import contextlib
+import hashlib
 import logging
+import os
 import re
+import tempfile
+from collections.abc import Mapping
 from pathlib import Path
 
 from kvstore.base.config import NodeConfig
-from kvstore.base.errors import StartedTooEarly
+from kvstore.base.errors import StartedTooEarly, StartRefused
 from kvstore.storage.protocol import NodeIdentity
 from kvstore.storage.small_files import read_file, replace_file
 from kvstore.storage.syscalls import sync_path
@@ -31,17 +36,39 @@ logger = logging.getLogger(__name__)
 _RECORD = re.compile(rb"(\w+) (\d{1,18})\n")
 
 
+def default_file(data: Path, variables: Mapping[str, str]) -> Path:
+    """One for each data path, in the user's state directory. Raises StartRefused.
+
+    Links in `data` are not followed, since they may be lost with the volume.
+    """
+    state = Path(variables.get("XDG_STATE_HOME") or os.path.expanduser("~/.local/state"))
+    data = Path(os.path.abspath(data))
+    if not state.is_absolute() or state.is_relative_to(data):
+        raise StartRefused(
+            f"the first-start file cannot be kept in {state}, which must be an absolute path outside --data: give "
+            "--first-start-file FILE, on another volume than the data"
+        )
+    return state / "kvstore" / f"started-{hashlib.sha256(os.fsencode(data)).hexdigest()[:16]}"
+
+
 def founding_obstacle(config: NodeConfig) -> str:
     """Why this node, which has no cluster, must not form one. Empty if it may."""
     file = config.first_start_file
+    if file is None or config.new_cluster:
+        return ""
     try:
-        if file is None or is_absent(file):
+        if is_absent(file):
+            make_private_directory(file.parent)
+            tempfile.TemporaryFile(dir=file.parent).close()  # otherwise its absence proves nothing
             return ""
     except OSError as error:
-        return f"{config.name} forms no new cluster, because it cannot tell whether it had data before: {error}"
+        return (
+            f"{config.name} forms no new cluster, because it cannot tell whether it had data before: can't use "
+            f"{file} ({error.strerror}). Give --first-start-file a place that it can write, outside the data volume"
+        )
     return (
         f"{config.name} had data before, but {config.data} has none, so it forms no new cluster. Put its volume back. "
-        f"To start an empty cluster, for example to restore a backup into, run `rm {file}`"
+        f"To start an empty cluster, for example to restore a backup into, use --new-cluster or run `rm {file}`"
     )
 
 
@@ -77,4 +104,4 @@ def remember_start(file: Path | None, identity: NodeIdentity) -> None:
                 sync_path(path)
         replace_file(_record(file, identity), f"{identity.node} {identity.boots}\n".encode())
     except OSError as error:
-        logger.warning("can't write --first-start-file, so a missing volume may go unnoticed: %s", error)
+        logger.warning("can't write the first-start file; choose another place with --first-start-file: %s", error)

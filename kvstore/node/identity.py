@@ -18,6 +18,7 @@ from kvstore.base.config import NodeConfig
 from kvstore.base.damage import LOG_FILE, NO_SHARD, DiskHealth, Repair
 from kvstore.base.errors import DamagedRecord, StartRefused
 from kvstore.base.ids import random_id
+from kvstore.base.security import required_by
 from kvstore.host.driver import HostDriver
 from kvstore.meta.bootstrap import Founding, founding_shards
 from kvstore.meta.first_start import founding_obstacle, refuse_older_copy, remember_start
@@ -105,8 +106,8 @@ class StoredIdentity:
             return saved
         # The file is missing, `kvctl recover` has changed the cluster, or an operator has put other files in place.
         founders = tuple(address for _, node, address in identity.founders if node != identity.node)
-        is_copy = saved is not None and saved.is_copy
-        return Membership(identity.cluster, identity.node, identity.name, founders, is_copy=is_copy)
+        found = Membership(identity.cluster, identity.node, identity.name, founders)
+        return msgspec.structs.replace(found, is_copy=saved.is_copy, required=saved.required) if saved else found
 
     def record_membership(self, health: DiskHealth) -> Membership:
         """Copy the identity to the MEMBER file, which ends a replacement. Call before any group runs.
@@ -115,7 +116,8 @@ class StoredIdentity:
         """
         known = self.membership()
         assert known is not None
-        own = msgspec.structs.replace(known, replaces=None, diverged="", address=self._config.advertise_address)
+        address, required = self._config.advertise_address, required_by(self._config)
+        own = msgspec.structs.replace(known, replaces=None, diverged="", address=address, required=required)
         former = known.replaces
         if former is not None and not (known.diverged or health.replacements()):
             health.add(former.file, NO_SHARD, former.reason, Repair.REBUILDING)  # see node/replacement
@@ -132,6 +134,8 @@ class StoredIdentity:
         else:
             if self._damage:
                 health.add(MEMBER, NO_SHARD, self._damage, Repair.REWRITTEN)
+        if self._config.new_cluster and self._founding is None:
+            logger.warning("this node has data: remove --new-cluster, or a missing volume will go unnoticed")
         remember_start(self._config.first_start_file, self.current)
         return own
 

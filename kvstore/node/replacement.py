@@ -27,6 +27,7 @@ from kvstore.base.ids import META_SHARD
 from kvstore.host.core import HostCore
 from kvstore.meta.member_status import Gossip
 from kvstore.meta.replacement import Membership
+from kvstore.meta.requirements import without_requirement
 from kvstore.node.components import MemberStore
 from kvstore.storage.directory import MEMBER
 from kvstore.storage.errors import FilesDiverged
@@ -55,6 +56,20 @@ class ReplacementUpkeep:
         self._core = core
         self._health = core.environment.disk_health
         self._quiet = QuietLog(logger)
+        self._saving = asyncio.Lock()
+
+    @property
+    def required(self) -> tuple[str, ...]:
+        return self._own.required or ()
+
+    async def remove_requirement(self, protection: str) -> None:
+        """Raises OSError."""
+        self._own = without_requirement(self._own, protection)
+        await self._save()
+
+    async def _save(self) -> None:
+        async with self._saving:
+            await self._store.update(self._own)
 
     async def run(self) -> None:
         check_at = self._gossip.now() + CHECK_SECONDS
@@ -85,17 +100,17 @@ class ReplacementUpkeep:
         ranked = sorted(live | others, key=lambda address: (address not in live, address not in stored, address))
         self._own = msgspec.structs.replace(own, peers=tuple(sorted(ranked[:PEERS_MAX])))
         if self._own != own:
-            await self._store.update(self._own)
+            await self._save()
         elif verify:
             await self._verify_stored()
 
     async def _verify_stored(self) -> None:
         try:
             if self._store.load() != self._own:
-                await self._store.update(self._own)
+                await self._save()
         except DamagedRecord as error:
             self._warn("damage", f"{error}; writing it again")
-            await self._store.update(self._own)
+            await self._save()
             self._health.add(MEMBER, NO_SHARD, str(error), Repair.REWRITTEN)
 
     async def _leave_if_spared(self) -> None:
@@ -106,7 +121,8 @@ class ReplacementUpkeep:
         if obstacle:
             self._warn("diverged", f"{evidence}; this node does not replace itself yet, because {obstacle}")
             return
-        await self._store.update(msgspec.structs.replace(self._own, diverged=evidence))
+        self._own = msgspec.structs.replace(self._own, diverged=evidence)
+        await self._save()
         raise FilesDiverged(evidence)
 
     async def _obstacle(self) -> str:

@@ -14,6 +14,7 @@ from pathlib import Path
 from typing import BinaryIO
 
 EXIT_WITH_STDIN = "_KVSTORE_EXIT_WITH_STDIN"  # the environment variable that makes a node watch its standard input
+NO_FIRST_START_FILE = "_KVSTORE_NO_FIRST_START_FILE"  # set for a disposable node, which must leave nothing behind
 _PR_SET_PDEATHSIG = 1
 
 
@@ -33,9 +34,12 @@ def tie_to_parent() -> Callable[[], None]:
 
 
 def environment(base: Mapping[str, str]) -> dict[str, str]:
-    """The environment for a child node: `base` without the variables that would change the node's defaults."""
+    """The environment for a child node: `base` without the variables that would change the node's defaults.
+
+    Only a supervisor's nodes outlast their parent's run, and it passes them a first-start file explicitly.
+    """
     kept = {name: value for name, value in base.items() if not name.startswith("KVSTORE_") and name != "PYTHONOPTIMIZE"}
-    return kept | {"PYTHONUNBUFFERED": "1"}
+    return kept | {"PYTHONUNBUFFERED": "1", NO_FIRST_START_FILE: "1"}
 
 
 async def start_child(

@@ -54,6 +54,14 @@ OPERATOR = {
 }
 
 
+class FakeRequirements:
+    async def describe(self):
+        return {"members": [{"name": "n1", "required": ["tls"]}, {"name": "n2", "required": None}]}
+
+    async def remove(self, protection):
+        return await self.describe()
+
+
 class FakePlacement:
     """Implements `service.protocol.Placement`, for the members and the calls of a FakeAdmin."""
 
@@ -73,7 +81,7 @@ class FakePlacement:
         self._admin.require_member(name)
         counts = {"leaders": 1, "replicas": 2, "bytes": 3, "moving": 0}
         blocked = [{"shard": 2, "reason": "no other node"}]
-        flags = {"draining": True, "ready": True, "done": False}
+        flags = {"draining": True, "ready": True, "done": False, "nodes": [name], "can_stop": False, "needed_by": []}
         return {"node": name, "seconds_left": None, "blocked": blocked, "unheard": [], **counts, **flags}
 
     async def settings(self) -> dict[str, Any]:
@@ -284,6 +292,7 @@ class FakeAdmin:
         self.tenants = FakeTenants()
         self.archives = FakeArchives()
         self.sites = FakeSites()
+        self.requirements = FakeRequirements()
         self.store_time = FakeStoreTime()
         self.observation = FakeObservation()
         self.backups = FakeBackups()

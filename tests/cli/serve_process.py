@@ -32,7 +32,7 @@ def serve(*arguments: str, python: tuple[str, ...] = (), **variables: str) -> su
 @contextmanager
 def running(*arguments: str) -> Iterator[tuple[subprocess.Popen[str], str]]:
     """Start a node, wait until it is ready, and yield the process and its URL."""
-    port = free_port()
+    port = two_free_ports()  # for --processes 2
     process = serve("--listen", f"127.0.0.1:{port}", *arguments)
     try:
         url = f"http://127.0.0.1:{port}"

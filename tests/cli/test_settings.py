@@ -63,6 +63,7 @@ def test_everything_from_a_file(tmp_path: Path) -> None:
         data = "/var/lib/kvstore"
         listen = "0.0.0.0:7002"
         advertise = "10.0.0.2:7002"
+        insecure = true
         labels = {{zone = "a", host = "b"}}
         cluster_secret_file = "{secret}"
         read-mode = "lease"
@@ -163,8 +164,8 @@ def test_the_file_may_be_named_by_a_variable(tmp_path: Path) -> None:
         (BASE | {"listen": "7001"}, {}, "", r"'7001' is not HOST:PORT"),
         (BASE | {"cluster-secret-file": "/nonexistent"}, {}, "", r"can't read /nonexistent: No such file"),
         (BASE | {"listen": "0.0.0.0:7001", "insecure": True}, {}, "", r"--advertise is missing"),
-        (BASE | {"listen": "10.0.0.1:7001"}, {}, "", r"open to the network: give --cluster-secret-file"),
-        (BASE | {"listen": "[::]:7001", "advertise": "h:1"}, {}, "", r"open to the network"),
+        (BASE | {"listen": "10.0.0.1:7001"}, {}, "", r"--listen 10.0.0.1:7001 is beyond loopback.*--insecure"),
+        (BASE | {"listen": "[::]:7001", "advertise": "h:1"}, {}, "", r"beyond loopback"),
         (BASE | {"scrub-seconds": "-1"}, {}, "", r"--scrub-seconds must be 0 \(off\) to"),
         (BASE | {"scrub-seconds": "nan"}, {}, "", r"--scrub-seconds must be 0 \(off\) to"),
         (BASE, {}, "scrub-seconds = true", r"scrub-seconds in .*: True is not a number"),
@@ -172,7 +173,7 @@ def test_the_file_may_be_named_by_a_variable(tmp_path: Path) -> None:
         (BASE | {"accept-loss": "2"}, {}, "", r"--accept-loss.*must be SHARD:INDEX"),
         (BASE | {"scrub-rate": "0"}, {}, "", r"--scrub-rate must be 4096 to"),
         (BASE | {"map-bytes": "-1"}, {}, "", r"--map-bytes must be"),
-        (BASE | {"listen": "node1:7001"}, {}, "", r"open to the network"),
+        (BASE | {"listen": "node1:7001"}, {}, "", r"beyond loopback"),
         (BASE | {"initial-cluster": "n2=127.0.0.1:7002"}, {}, "", r"must contain n1=127.0.0.1:7001"),
         (BASE | {"initial-cluster": "n1=127.0.0.1:7001", "join": "h:1"}, {}, "", r"mutually exclusive"),
     ],
@@ -194,14 +195,16 @@ def test_loopback_needs_no_secret(tmp_path: Path, listen: str) -> None:
     assert settings(tmp_path, flags=BASE | {"listen": listen}).config.listen == listen
 
 
-def test_beyond_loopback_with_a_secret_or_insecure(tmp_path: Path) -> None:
+def test_beyond_loopback_a_secret_does_not_replace_insecure(tmp_path: Path) -> None:
     secret = tmp_path / "secret"
     secret.write_bytes(b"short")
     flags = BASE | {"listen": "10.0.0.1:7001", "cluster-secret-file": str(secret)}
     with pytest.raises(StartRefused, match="a secret of 5 bytes; the minimum is 16"):
         settings(tmp_path, flags=flags)
     secret.write_bytes(b"long enough a secret")
-    assert settings(tmp_path, flags=flags).config.cluster_secrets == (b"long enough a secret",)
+    with pytest.raises(StartRefused, match="give it --root-token-file and --tls-cert"):
+        settings(tmp_path, flags=flags)
+    assert settings(tmp_path, flags=flags | {"insecure": True}).config.cluster_secrets == (b"long enough a secret",)
     assert settings(tmp_path, flags=BASE | {"listen": "10.0.0.1:7001", "insecure": True}).config.insecure
 
 

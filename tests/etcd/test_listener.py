@@ -179,7 +179,7 @@ def test_flags_environment_and_file(tmp_path):
         ("--etcd-listen=localhost:1=a/b", "is not HOST:PORT"),
         ("--etcd-listen=localhost:1=default", "not an etcd keyspace"),
         ("--etcd-listen=127.0.0.1:7001", "its own port"),
-        ("--etcd-listen=0.0.0.0:2379", "open to the network"),
+        ("--etcd-listen=0.0.0.0:2379", "beyond loopback"),
         ("--etcd-advertise=0.0.0.0:2379", "cannot connect"),
         ("--etcd-advertise=h:2379", "no --etcd-listen"),
     ],

@@ -16,6 +16,7 @@ from pathlib import Path
 import msgspec
 import pytest
 
+from kvstore import __version__
 from kvstore.base.config import NodeConfig
 from kvstore.base.errors import DuplicateName, StartRefused, Unauthenticated, Unavailable
 from kvstore.base.ids import META_SHARD, random_id
@@ -59,7 +60,7 @@ class World:
             raise Unauthenticated("signed with another cluster secret")
         identity = self.disks[name]
         obstacle = founding_obstacle(self.configs[name]) if name in self.configs else ""
-        return FoundingState(identity.name, identity.node, identity.cluster, identity.founders, obstacle=obstacle)
+        return FoundingState(identity.name, identity.node, identity.cluster, identity.founders, __version__, obstacle)
 
     async def join(self, address: str, *, name: str, node_id: str, own_address: str, labels: Mapping[str, str]) -> str:
         state = await self.founding(address)

@@ -31,9 +31,8 @@ async def open_node(data: Path) -> AsyncIterator[Node]:
     """Configured with a wildcard address, but given loopback sockets."""
     port = FreePort.take()
     listen = port.address.replace("127.0.0.1", "0.0.0.0")
-    config = NodeConfig(
-        name="n1", data=data, listen=listen, advertise=port.address, map_bytes=TEST_MAP_BYTES, reserve_bytes=0
-    )
+    small = {"map_bytes": TEST_MAP_BYTES, "reserve_bytes": 0}
+    config = NodeConfig(name="n1", data=data, listen=listen, advertise=port.address, insecure=True, **small)
     node = Node(config, listener=port.listener, datagrams=port.datagrams)
     await node.start()
     try:

@@ -1,4 +1,4 @@
-"""With --first-start-file, a node that had data forms no new cluster until the operator deletes that file."""
+"""A node that had data forms no new cluster until the operator asks for one."""
 
 import asyncio
 import errno
@@ -8,11 +8,12 @@ import pytest
 
 from kvstore.base.config import NodeConfig
 from kvstore.base.errors import StartedTooEarly, StartRefused
-from kvstore.meta.first_start import founding_obstacle
+from kvstore.meta.first_start import default_file, founding_obstacle
+from kvstore.system.child_process import NO_FIRST_START_FILE
 from kvstore.testing import LocalCluster
 from kvstore.testing.polling import until
 from kvstore.testing.process_cluster import NodeProcess
-from tests.cli.serve_process import two_free_ports
+from tests.cli.serve_process import ENVIRONMENT, running, serve, two_free_ports
 from tests.node.members import QUICK
 from tests.storage.blindness import blind_to
 
@@ -113,10 +114,53 @@ async def test_a_host_of_several_nodes_that_lost_its_volume_exits(tmp_path):
     assert f"rm {file}" in "".join(host.output())
 
 
-async def test_a_file_that_cannot_be_written_stops_no_node(tmp_path, caplog):
+@pytest.mark.slow
+@pytest.mark.parametrize("processes", ["1", "2"])
+def test_serve_keeps_the_file_by_default(tmp_path, monkeypatch, processes):
+    monkeypatch.delitem(ENVIRONMENT, NO_FIRST_START_FILE)
+    monkeypatch.setitem(ENVIRONMENT, "XDG_STATE_HOME", str(tmp_path / "state"))
+    flags = ("--name", "n1", "--reserve-bytes", "0", "--data")
+    data = tmp_path / "data"
+    with running(*flags, str(data)), running(*flags, str(tmp_path / "another cluster")):
+        pass
+    data.rename(tmp_path / "volume")
+
+    refused = serve(*flags, f"{data}/", "--processes", processes, "--listen", f"127.0.0.1:{two_free_ports()}")
+    assert "use --new-cluster" in refused.communicate(timeout=60)[1] and refused.returncode == 2
+    with running(*flags, str(data), "--processes", processes, "--new-cluster"):
+        pass
+
+
+@pytest.mark.medium
+async def test_new_cluster_keeps_existing_data(tmp_path, caplog):
+    settings = {"first_start_file": tmp_path / "started", "new_cluster": True, **QUICK}
+    async with LocalCluster(nodes=1, **settings) as cluster, cluster.client(timeout=30) as kv:
+        await kv.put("key", b"value")
+        await cluster.stop("n1")
+        assert "remove --new-cluster" not in caplog.text
+        await cluster.start("n1")
+        assert await kv.get("key") == b"value" and "remove --new-cluster" in caplog.text
+
+
+@pytest.mark.medium
+async def test_a_file_that_cannot_be_written_stops_no_member_but_prevents_a_new_cluster(tmp_path, caplog):
     (tmp_path / "no folder").touch()
-    async with LocalCluster(nodes=1, first_start_file=tmp_path / "no folder" / "started", **QUICK):
-        assert "can't write --first-start-file" in caplog.text
+    async with LocalCluster(nodes=1, **QUICK) as cluster:
+        await cluster.stop("n1")
+        cluster._settings["first_start_file"] = tmp_path / "no folder" / "started"
+        await cluster.start("n1")
+        assert "can't write the first-start file" in caplog.text
+        await cluster.stop("n1")
+        shutil.rmtree(cluster.folder / "n1")
+        with pytest.raises(StartRefused, match="cannot tell whether it had data"):
+            await cluster.start("n1")
+
+
+def test_the_default_file_is_refused_where_it_would_be_lost_with_the_data(tmp_path, monkeypatch):
+    monkeypatch.setenv("HOME", str(tmp_path))
+    assert default_file(tmp_path / "n1", {}).parent == tmp_path / ".local/state/kvstore"
+    with pytest.raises(StartRefused, match="give --first-start-file"):
+        default_file(tmp_path, {})
 
 
 def test_a_file_that_cannot_be_seen_prevents_a_new_cluster(tmp_path):

@@ -50,3 +50,14 @@ class Revoked(TypedDict):
 
 class PolicyImported(Warned):
     skipped: list[str]
+
+
+class MemberRequirements(TypedDict):
+    name: str
+    required: Annotated[
+        list[str] | None, about("The protections without which it refuses to start. Null if it did not answer.")
+    ]
+
+
+class Requirements(TypedDict):
+    members: list[MemberRequirements]

@@ -35,7 +35,7 @@ FILES = {  # by setting
 }
 MEMBERS = "initial-cluster"
 DECIDED = {*FILES, MEMBERS, "name", "data", "processes", "advertise", "join", "labels", "insecure"}
-DECIDED |= {"first-start-file"}  # by the unit
+DECIDED |= {"first-start-file", "new-cluster"}  # the unit sets the first, and the second would defeat it
 _PARSERS = {setting.name: setting.parse for setting in SETTINGS}
 
 

@@ -36,7 +36,7 @@ from kvstore.cli.server.secret_file import read_secrets, with_bom_variants
 from kvstore.cli.server.settings import SETTINGS, SUPERVISED, ServeSettings, resolve
 from kvstore.cli.target import new_event_loop
 from kvstore.system import allocator
-from kvstore.system.child_process import EXIT_WITH_STDIN, start_child
+from kvstore.system.child_process import EXIT_WITH_STDIN, NO_FIRST_START_FILE, start_child
 from kvstore.system.core_dumps import disable_core_dumps
 from kvstore.system.crash_guard import SERVING_CPU_SECONDS, STARTING_CPU_SECONDS, CrashGuard
 from kvstore.system.queued_output import dropped_lines, exit_now, limit_native_waits, queue_stream
@@ -79,13 +79,14 @@ def _settings_options(function: Callable[..., Any]) -> Callable[..., Any]:
     "    kvstore serve --name n1 --data ./n1\n"
     "  bootstrap three nodes (repeat on n2 and n3 with their names and addresses)\n"
     "    kvstore serve --name n1 --data /var/lib/kvstore --listen 10.0.0.1:7001 \\\n"
-    "      --cluster-secret-file /etc/kvstore/secret \\\n"
+    "      --root-token-file root-token --tls-ca ca.crt --tls-cert n1.crt --tls-key n1.key \\\n"
     "      --initial-cluster n1=10.0.0.1:7001,n2=10.0.0.2:7001,n3=10.0.0.3:7001\n"
     "  use more cores: four nodes on this machine, on ports 7001 to 7004\n"
     "    kvstore serve --name n1 --data ./n1 --processes 4\n"
     "  join an existing cluster\n"
     "    kvstore serve --name n4 --data /var/lib/kvstore --listen 10.0.0.4:7001 \\\n"
-    "      --cluster-secret-file /etc/kvstore/secret --join 10.0.0.1:7001",
+    "      --root-token-file root-token --tls-ca ca.crt --tls-cert n4.crt --tls-key n4.key \\\n"
+    "      --join 10.0.0.1:7001",
 )
 @click.option(
     "--config",
@@ -114,13 +115,24 @@ def serve(config_file: Path | None, **flags: Any) -> None:
             from kvstore.supervisor.host_link import follow_parent
 
             threading.Thread(target=follow_parent, name="parent-watch", daemon=True).start()
-        code = _run(settings, supervised=True) if inherited else _run_host(settings)
+        code = _run(settings, supervised=True) if inherited else _run_host(_with_first_start_file(settings))
     except StartRefused as refusal:
         from kvstore.storage.os_limits import is_temporary
 
         click.echo(f"kvstore: {inherited['name']}: {refusal}" if inherited else f"kvstore: {refusal}", err=True)
         code = os.EX_TEMPFAIL if is_temporary(refusal) else 2  # systemd does not restart after 2
     sys.exit(code)
+
+
+def _with_first_start_file(settings: ServeSettings) -> ServeSettings:
+    """The nodes of a host share it, so it stays the same when --processes changes."""
+    from kvstore.meta.first_start import default_file
+
+    if settings.config.first_start_file or os.environ.get(NO_FIRST_START_FILE):
+        return settings
+    file = default_file(settings.config.data, os.environ)
+    config = replace(settings.config, first_start_file=file)
+    return replace(settings, config=config, values={**settings.values, "first-start-file": str(file)})
 
 
 async def _start_supervised(plan: HostPlan, place: int) -> asyncio.subprocess.Process:

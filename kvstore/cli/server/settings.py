@@ -21,7 +21,7 @@ from kvstore.base.config import WILDCARD_HOSTS, NodeConfig, Phase, ReadMode, spl
 from kvstore.base.errors import StartRefused
 from kvstore.base.limits import MIB
 from kvstore.base.policy_document import PolicyDocument
-from kvstore.base.security import is_loopback
+from kvstore.base.security import refuse_open_node
 from kvstore.cli.server.host_memory import node_budget, parse_size
 from kvstore.cli.server.initial_credentials import read_credentials
 from kvstore.cli.server.root_token_file import read_root_tokens
@@ -210,18 +210,19 @@ SETTINGS = (
     Setting("join", "join", _addresses, "HOST:PORT,...", "Join an existing cluster through any of these members."),
     Setting("first-start-file", "first_start_file", _path, "FILE",
             "A file outside the data volume, created once the node is a member. While it exists, a node with an empty "
-            "data directory may join a cluster, but forms no new one."),
+            "data directory may join a cluster, but forms no new one. [in ~/.local/state/kvstore, for each --data]"),
+    Setting("new-cluster", "new_cluster", _switch, "",
+            "If the data directory is empty, form a new cluster although this node had data. Use it for one start."),
     Setting("labels", "labels", _labels, "zone=a,host=b", "Failure domain labels, used to spread replicas."),
     Setting("cluster-secret-file", "cluster_secrets", _path, "FILE",
-            "File with the shared cluster secret (two lines during rotation). This or --root-token-file is required "
-            "beyond loopback. It authenticates nodes to each other and encrypts gossip datagrams. It does not "
-            "restrict clients, who can also add and remove members (see --root-token-file), or encrypt connections "
-            "(see --tls-cert)."),
+            "File with the shared cluster secret (two lines during rotation). It authenticates nodes to each other and "
+            "encrypts gossip datagrams, but does not restrict clients. [derived from the root token]"),
     Setting("secret-mode", "secret_mode", lambda raw: Phase(_choice(*Phase)(raw)), "accept|send|require",
             "To add a secret to a running cluster, do a rolling restart in each mode, in this order. Only require "
             "rejects nodes without the secret. [require]"),
     Setting("insecure", "insecure", _switch, "",
-            "Listen beyond loopback without a secret. Anyone who can connect has full access."),
+            "Run beyond loopback without requiring both authentication and TLS. Anyone on the network may then be "
+            "able to read and change everything."),
     Setting("root-token-file", "root_tokens", _path, "FILE",
             "Turn on client authentication. The file holds the root token (two lines during rotation), is the same "
             "on all nodes, and is reloaded on SIGHUP."),
@@ -380,7 +381,7 @@ def resolve(*, flags: Mapping[str, Any], variables: Mapping[str, str], config_fi
         raise StartRefused("--tls-mode needs --tls-cert, --tls-key and --tls-ca")
     _fill_advertise(chosen)
     config = NodeConfig(**chosen)
-    _require_secret(config)
+    refuse_open_node(config)
     return ServeSettings(
         config=config,
         log_format=log_format,
@@ -403,20 +404,3 @@ def _fill_advertise(chosen: dict[str, Any]) -> None:
     if own is None:
         raise StartRefused(f"--advertise is missing: others can't reach a node at {host}")
     chosen["advertise"] = own
-
-
-def _require_secret(config: NodeConfig) -> None:
-    if config.cluster_secrets or config.root_tokens or config.insecure:
-        return
-    host, _ = split_address(config.listen)
-    if not is_loopback(host):
-        raise StartRefused(
-            f"--listen {config.listen} is open to the network: give --cluster-secret-file FILE (the same on all "
-            "nodes), or --insecure to run without a secret"
-        )
-    for one in config.etcd_listeners:
-        if not is_loopback(one.host):
-            raise StartRefused(
-                f"--etcd-listen {one.address} is open to the network: give --root-token-file FILE to authenticate "
-                "clients, or --insecure"
-            )
