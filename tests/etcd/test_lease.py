@@ -188,13 +188,14 @@ def test_an_observer_sees_every_leader_and_proclamation(etcd, prefix, changes):
 
 
 def test_elections_and_locks_answer_like_etcd(etcd, real_etcd, prefix):
-    def transcript(client):
+    def transcript(client, versions):
         client.call("LeaseGrant", ID=-77, TTL=600)
         leader = client.call("Campaign", name=prefix, lease=-77, value=b"a").leader
         for value in (b"a", b"b"):
             assert client.call("Campaign", name=prefix, lease=-77, value=value).leader == leader
             found = client.call("Leader", name=prefix).kv
-            yield found.key, found.value, found.lease  # not its version: here, every campaign writes the key
+            yield found.key, found.value, found.lease
+            versions.append(found.version)
         client.call("Resign", leader=leader)
         client.call("Resign", leader=leader)
         yield refusal(client, "Proclaim", leader=leader)
@@ -203,10 +204,16 @@ def test_elections_and_locks_answer_like_etcd(etcd, real_etcd, prefix):
         yield [refusal(client, method, name=prefix, lease=-404) for method in ("Lock", "Campaign")]
         lease = int(client.call("Lock", name=prefix).key.rpartition(b"/")[2], 16)
         yield client.call("LeaseTimeToLive", ID=lease).grantedTTL
+        key = client.call("Lock", name=prefix, lease=lease).key
+        versions.append(client.call("Range", key=key).kvs[0].version)
         client.call("LeaseRevoke", ID=lease)
 
+    ours, theirs = [], []
     with GrpcClient(real_etcd) as reference:
-        assert list(transcript(etcd)) == list(transcript(reference))
+        assert list(transcript(etcd, ours)) == list(transcript(reference, theirs))
+    # After a repeated campaign, one with a new value, and a repeated lock. etcd writes the key again only for a new
+    # value. Here every call writes it, so that an abandoned call sees that a retry has joined, and leaves the key.
+    assert (ours, theirs) == ([2, 3, 2], [1, 2, 1])
 
 
 def test_native_clients_accept_a_negative_id(etcd_cluster, etcd, prefix):
