@@ -22,7 +22,7 @@
 ## make load          benchmark the running cluster; LOAD_ARGS goes to kvctl bench
 ## make docs          build the manual into site/
 ## make manifest      generate deploy/kubernetes/kvstore.yaml from the Helm chart (needs helm)
-## make secret        create the cluster secret; run it once before docker compose up
+## make credentials   create the secrets and certificates for deploy/compose.secure.yml and Kubernetes
 PYTHON ?= python3
 VENV := .venv
 BIN := $(VENV)/bin
@@ -46,7 +46,7 @@ export PIP_DISABLE_PIP_VERSION_CHECK := 1
 # The tests start hundreds of processes. Without cached bytecode, each would recompile every module.
 unexport PYTHONDONTWRITEBYTECODE
 
-.PHONY: bytecode run test test-medium test-slow test-all test-libraries test-clusters lint sim bench cost scale load docs manifest secret credentials compose-test jepsen jepsen-long damage copies sites calm saga bugs lock clean
+.PHONY: bytecode run test test-medium test-slow test-all test-libraries test-clusters lint sim bench cost scale load docs manifest credentials compose-test jepsen jepsen-long damage copies sites calm saga bugs lock clean
 .DEFAULT_GOAL := help
 .PHONY: help
 help:
@@ -133,21 +133,17 @@ scale: $(VENV)/installed-bench
 load: $(VENV)/installed
 	$(BIN)/kvctl bench $(LOAD_ARGS)
 
-# The file is world-readable because the containers run as another user. The directory's mode keeps local users out.
-SECRET := deploy/secrets/cluster
-secret: $(SECRET)
-$(SECRET):
-	@mkdir -p -m 700 $(@D)
-	@head -c 32 /dev/urandom | base64 > $@.new && chmod 444 $@.new && mv $@.new $@
-	@echo "created $@; this command never overwrites it"
-
-# Certificates and a root token for deploy/compose.secure.yml and Kubernetes. The CA key is never mounted.
+# The secret, certificates and root token for deploy/compose.secure.yml and Kubernetes. The CA key is never mounted.
+# Files are world-readable because the containers run as another user. The directory's mode keeps local users out.
 HOSTS ?= n1,n2,n3,n4,n5,localhost,127.0.0.1
 KVCTL ?= $(BIN)/kvctl
 SECRETS := deploy/secrets
 $(BIN)/kvctl: | $(VENV)/installed ;
-credentials: $(SECRETS)/node/root-token
-$(SECRETS)/node/root-token: | $(SECRET) $(KVCTL)
+credentials: $(SECRETS)/cluster $(SECRETS)/node/root-token
+$(SECRETS)/cluster:
+	mkdir -p -m 700 $(@D)
+	head -c 32 /dev/urandom | base64 > $@.new && chmod 444 $@.new && mv $@.new $@
+$(SECRETS)/node/root-token: | $(SECRETS)/cluster $(KVCTL)
 	test -e $(SECRETS)/ca.key || $(KVCTL) certs ca --dir $(SECRETS)
 	$(KVCTL) certs node node --host '$(HOSTS)' --dir $(SECRETS) --force
 	install -d -m 755 $(SECRETS)/node $(SECRETS)/monitor

@@ -1,8 +1,6 @@
 # A cluster on one machine, with Prometheus and Grafana. With Compose 1.29, write docker-compose.
 #
-#   make secret                              once: create the shared secret, deploy/secrets/cluster (ignored by git)
-#   docker compose build n1                  build the image; Compose 1.29 would try to pull it
-#   docker compose up -d                     start n1, n2 and n3 in three zones; dashboard at http://localhost:7001
+#   docker compose up -d                     build and start n1, n2 and n3 in three zones; see http://localhost:7001
 #   docker compose --profile five up -d      add n4 and n5
 #   docker compose --profile archive up -d   add a follower that archives to a volume; see docs/archive.md
 #   docker compose exec n1 kvctl status      once the nodes have started, after a few seconds
@@ -11,8 +9,8 @@
 #
 #   docker compose --profile five --profile archive down
 #
-# Prometheus is at http://localhost:9090, Grafana at http://localhost:3000. All ports are published on 127.0.0.1 only:
-# clients are not authenticated unless you add deploy/compose.secure.yml. KVSTORE_PUBLISH=ADDRESS publishes them elsewhere.
+# Prometheus is at http://localhost:9090, Grafana at http://localhost:3000. Anyone who can connect has full access, so
+# all ports are published on 127.0.0.1 only. deploy/compose.secure.yml adds TLS, authentication and remote access.
 # REST and the client library work from the host through any published port: every node forwards.
 
 x-node: &node
@@ -24,7 +22,6 @@ x-node: &node
   read_only: true
   cap_drop: [ALL]
   security_opt: ["no-new-privileges:true"]
-  secrets: [cluster]
   healthcheck: &ready
     test: ["CMD", "python3", "-IS", "/opt/kvstore/bin/kvstore-ready"]
     interval: 2s
@@ -36,7 +33,7 @@ x-node: &node
     options: {max-size: 10m, max-file: "3"}
 
 x-settings: &settings
-  KVSTORE_CLUSTER_SECRET_FILE: /run/secrets/cluster
+  KVSTORE_INSECURE: "true"  # a container listens beyond its own loopback
   KVSTORE_LOG_FORMAT: ${KVSTORE_LOG_FORMAT:-text}
   KVCTL_ENDPOINTS: n1:7001,n2:7002,n3:7003
 
@@ -54,21 +51,21 @@ services:
     build: .
     hostname: n1
     environment: {<<: *founder, KVSTORE_NAME: n1, KVSTORE_LISTEN: "0.0.0.0:7001", KVSTORE_LABELS: zone=a}
-    ports: ["${KVSTORE_PUBLISH:-127.0.0.1}:7001:7001"]
+    ports: ["127.0.0.1:7001:7001"]
     volumes: ["n1:/var/lib/kvstore", "first-start:/var/lib/kvstore-first-start"]
 
   n2:
     <<: *node
     hostname: n2
     environment: {<<: *founder, KVSTORE_NAME: n2, KVSTORE_LISTEN: "0.0.0.0:7002", KVSTORE_LABELS: zone=b}
-    ports: ["${KVSTORE_PUBLISH:-127.0.0.1}:7002:7002"]
+    ports: ["127.0.0.1:7002:7002"]
     volumes: ["n2:/var/lib/kvstore", "first-start:/var/lib/kvstore-first-start"]
 
   n3:
     <<: *node
     hostname: n3
     environment: {<<: *founder, KVSTORE_NAME: n3, KVSTORE_LISTEN: "0.0.0.0:7003", KVSTORE_LABELS: zone=c}
-    ports: ["${KVSTORE_PUBLISH:-127.0.0.1}:7003:7003"]
+    ports: ["127.0.0.1:7003:7003"]
     volumes: ["n3:/var/lib/kvstore", "first-start:/var/lib/kvstore-first-start"]
 
   n4:
@@ -81,7 +78,7 @@ services:
       KVSTORE_LISTEN: "0.0.0.0:7004"
       KVSTORE_ADVERTISE: "n4:7004"
       KVSTORE_LABELS: zone=a
-    ports: ["${KVSTORE_PUBLISH:-127.0.0.1}:7004:7004"]
+    ports: ["127.0.0.1:7004:7004"]
     volumes: ["n4:/var/lib/kvstore"]
 
   n5:
@@ -94,7 +91,7 @@ services:
       KVSTORE_LISTEN: "0.0.0.0:7005"
       KVSTORE_ADVERTISE: "n5:7005"
       KVSTORE_LABELS: zone=b
-    ports: ["${KVSTORE_PUBLISH:-127.0.0.1}:7005:7005"]
+    ports: ["127.0.0.1:7005:7005"]
     volumes: ["n5:/var/lib/kvstore"]
 
   archive:
@@ -106,7 +103,6 @@ services:
     stop_grace_period: 35s  # the last cut takes up to 20 s
     depends_on: [n1, n2, n3]  # and needs the nodes, so Compose must stop them later
     environment: {KVCTL_ENDPOINTS: "n1:7001,n2:7002,n3:7003", TMPDIR: /var/lib/kvstore}
-    secrets: []  # it is a client, not a member
     healthcheck: {disable: true}  # the cluster monitors it: KvstoreArchiveBehind
     volumes: ["archive:/var/lib/kvstore"]
 
@@ -117,7 +113,7 @@ services:
       - --config.file=/etc/prometheus/prometheus.yml
       - --storage.tsdb.path=/prometheus
       - --storage.tsdb.retention.time=15d
-    ports: ["${KVSTORE_PUBLISH:-127.0.0.1}:9090:9090"]
+    ports: ["127.0.0.1:9090:9090"]
     volumes:
       - ./deploy/prometheus:/etc/prometheus:ro
       - prometheus:/prometheus
@@ -133,7 +129,7 @@ services:
       GF_ANALYTICS_REPORTING_ENABLED: "false"
       GF_ANALYTICS_CHECK_FOR_UPDATES: "false"
       GF_DASHBOARDS_DEFAULT_HOME_DASHBOARD_PATH: /var/lib/kvstore-dashboards/cluster.json
-    ports: ["${KVSTORE_PUBLISH:-127.0.0.1}:3000:3000"]
+    ports: ["127.0.0.1:3000:3000"]
     depends_on: [prometheus]
     volumes:
       - ./deploy/grafana/provisioning:/etc/grafana/provisioning:ro
@@ -150,7 +146,3 @@ volumes:
   archive:
   prometheus:
   grafana:
-
-secrets:
-  cluster:
-    file: ${KVSTORE_SECRET_FILE:-./deploy/secrets/cluster}

@@ -9,6 +9,7 @@ import json
 import os
 import shutil
 import subprocess
+import sys
 import time
 import urllib.request
 from collections.abc import Iterator, Sequence
@@ -18,6 +19,12 @@ from pathlib import Path
 from typing import Any
 
 ROOT = Path(__file__).parent.parent.parent
+PARTS = (
+    "Makefile", "Dockerfile", ".dockerignore", "docker-compose.yml",
+    "pyproject.toml", "README.md", "LICENSE", "raft", "kvstore", "deploy",
+)  # fmt: skip
+SECURE = {"COMPOSE_FILE": "docker-compose.yml:deploy/compose.secure.yml"}
+LEFT_OUT = shutil.ignore_patterns("secrets", "__pycache__")
 COMMAND_SECONDS_MAX = 120
 BUILD_SECONDS_MAX = 400
 
@@ -74,20 +81,37 @@ def own_address(network: int) -> str:
     return f"127.{network}.{pid // 250 % 250}.{pid % 250 + 1}"
 
 
+def copy_project(folder: Path, address: str, source: Path = ROOT) -> None:
+    """Copy what a clone needs into `folder`. Its Compose files publish on `address`, in place of 127.0.0.1."""
+    for part in PARTS:
+        if (source / part).is_dir():
+            shutil.copytree(source / part, folder / part, symlinks=True, ignore=LEFT_OUT)
+        else:
+            shutil.copy(source / part, folder / part)
+    for file in (folder / "docker-compose.yml", *folder.glob("deploy/compose.*.yml")):
+        file.write_text(file.read_text().replace("127.0.0.1", address))
+
+
 @dataclass
 class Compose:
-    """A Compose project for the compose file in `folder`, with its ports published on `address`."""
+    """A Compose project in a `folder` from `copy_project`, with its ports published on `address`."""
 
     project: str
     address: str
     environment: dict[str, str]
-    folder: Path = ROOT
+    folder: Path
     command: list[str] = field(default_factory=_compose_command)
 
     def __call__(self, *arguments: str, seconds: float = COMMAND_SECONDS_MAX) -> str:
-        environment = os.environ | {"KVSTORE_PUBLISH": self.address} | self.environment
+        environment = os.environ | self.environment
         command = (*self.command, "-p", self.project, *arguments)
         return run(*command, seconds=seconds, folder=self.folder, environment=environment)
+
+    def make_credentials(self, hosts: str) -> Path:
+        """Return the directory that the nodes mount."""
+        kvctl = Path(sys.executable).with_name("kvctl")
+        run("make", "credentials", f"KVCTL={kvctl}", f"HOSTS={hosts}", folder=self.folder)
+        return self.folder / "deploy" / "secrets" / "node"
 
     def url(self, node: str) -> str:
         return f"http://{self.address}:{7000 + int(node[1:])}"

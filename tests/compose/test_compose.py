@@ -20,7 +20,14 @@ from urllib.parse import quote
 
 import pytest
 
-from tests.compose.compose import BUILD_SECONDS_MAX, Compose, can_drop_packets, engine_missing, own_address
+from tests.compose.compose import (
+    BUILD_SECONDS_MAX,
+    Compose,
+    can_drop_packets,
+    copy_project,
+    engine_missing,
+    own_address,
+)
 from tests.compose.writers import Ledger, Writers
 
 FOUNDERS = ("n1", "n2", "n3")
@@ -36,15 +43,13 @@ pytestmark = [pytest.mark.slow, pytest.mark.timeout(BUILD_SECONDS_MAX + 100)]
 
 @pytest.fixture(scope="module")
 def compose(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Compose]:
-    secret = tmp_path_factory.mktemp("secret") / "cluster"
-    secret.write_text("a secret of this test run only\n")
-    environment = {"KVSTORE_SECRET_FILE": str(secret), "KVSTORE_IMAGE": "kvstore:compose-test"}
-    one = Compose(f"kvstore-test-{os.getpid()}", own_address(77), environment)
+    folder, address = tmp_path_factory.mktemp("project"), own_address(77)
+    copy_project(folder, address)
+    one = Compose(f"kvstore-test-{os.getpid()}", address, {"KVSTORE_IMAGE": "kvstore:compose-test"}, folder)
     ready = False
     failed_before = request.session.testsfailed
     try:
-        one("build", "n1", seconds=BUILD_SECONDS_MAX)
-        one("up", "-d", *FOUNDERS)
+        one("up", "-d", "--build", *FOUNDERS, seconds=BUILD_SECONDS_MAX)
         one.wait_healthy(FOUNDERS)
         ready = True
         yield one
@@ -90,12 +95,11 @@ async def attack(compose: Compose, *command: str) -> None:
 
 
 def test_the_container_is_as_small_and_powerless_as_it_should_be(compose: Compose) -> None:
-    """The container has a non-root user, no compiler, a read-only file system and no secret in its environment."""
+    """The container has a non-root user, no compiler and a read-only file system."""
     assert compose.exec("n1", "id", "-u").strip() == "10001"
     found = compose.exec("n1", "sh", "-c", "command -v gcc cc make || echo none; touch /opt/x 2>&1 || true")
     assert found.splitlines()[0] == "none"
     assert "Read-only" in found
-    assert "secret of this test" not in compose.inspect("n1", "{{json .Config}}")
 
 
 def test_members_and_zones(compose: Compose) -> None:

@@ -23,14 +23,19 @@ import yaml
 
 from kvstore.client import SyncClient, Unauthenticated
 from kvstore.testing.polling import eventually
-from tests.compose.compose import BUILD_SECONDS_MAX, ROOT, Compose, engine_missing, own_address, run
+from tests.compose.compose import (
+    BUILD_SECONDS_MAX,
+    ROOT,
+    SECURE,
+    Compose,
+    copy_project,
+    engine_missing,
+    own_address,
+    run,
+)
 from tests.deploy.files import generations, printed
 
 FOUNDERS = ("n1", "n2", "n3")
-PARTS = (
-    "Makefile", "Dockerfile", ".dockerignore", "docker-compose.yml",
-    "pyproject.toml", "README.md", "LICENSE", "raft", "kvstore", "deploy",
-)  # fmt: skip
 IDLE = 'FROM python:3.11-slim\nSTOPSIGNAL SIGKILL\nENTRYPOINT ["sh", "-c", "exec sleep infinity"]\n'
 PROMETHEUS = 'FROM python:3.11-slim\nCOPY prometheus /bin/\nENTRYPOINT ["/bin/prometheus"]\n'
 
@@ -49,7 +54,6 @@ def follow(page: str, compose: Compose, command: list[str]) -> str:
     script = printed(page).replace("docker compose", shlex.join(command)).replace("127.0.0.1", compose.address)
     variables = {
         "COMPOSE_PROJECT_NAME": compose.project,
-        "KVSTORE_PUBLISH": compose.address,
         "KVCTL": str(Path(sys.executable).with_name("kvctl")),
         "HOSTS": f"n1,n2,n3,n4,n5,{compose.address}",
     }
@@ -77,12 +81,7 @@ def stand_ins(tmp_path_factory) -> Iterator[None]:
 
 @pytest.fixture
 def compose(tmp_path: Path, stand_ins: None) -> Iterator[Compose]:
-    for part in PARTS:
-        if (ROOT / part).is_dir():
-            left_out = shutil.ignore_patterns("secrets", "__pycache__")
-            shutil.copytree(ROOT / part, tmp_path / part, symlinks=True, ignore=left_out)
-        else:
-            shutil.copy(ROOT / part, tmp_path / part)
+    copy_project(tmp_path, own_address(78))
     image = f"kvstore:first-start-{os.getpid()}"
     one = Compose(f"kvstore-first-{os.getpid()}", own_address(78), {"KVSTORE_IMAGE": image}, tmp_path)
     try:
@@ -98,23 +97,6 @@ def test_the_documented_first_start(compose: Compose, command: list[str]) -> Non
     compose.wait_healthy(FOUNDERS)
     assert all(node in said for node in FOUNDERS)
     assert {one["state"] for one in compose.members("n1")} == {"alive"}
-
-    compose("down")
-    shutil.rmtree(compose.folder / "deploy" / "secrets")
-    with pytest.raises(AssertionError) as forgotten:
-        compose("up", "-d", "n1")
-    assert "bind source path does not exist" in str(forgotten.value), "the page says what this means"
-
-
-def make_credentials(compose, hosts):
-    run(
-        "make",
-        "credentials",
-        f"KVCTL={Path(sys.executable).with_name('kvctl')}",
-        f"HOSTS={hosts}",
-        folder=compose.folder,
-    )
-    return compose.folder / "deploy" / "secrets" / "node"
 
 
 @each_generation
@@ -148,7 +130,7 @@ def test_the_override_with_tls_and_authentication(compose, command):
         ):
             return {one["metric"]["instance"] for one in json.load(answer)["data"]["result"]}
 
-    compose.environment |= {"COMPOSE_FILE": "docker-compose.yml:deploy/compose.secure.yml"}
+    compose.environment |= SECURE
     compose("--profile", "five", "--profile", "archive", "up", "-d")
     eventually(lambda: scraped() == {*FOUNDERS, "n4", "n5"}, seconds=120)
 
@@ -159,11 +141,8 @@ def test_the_override_with_tls_and_authentication(compose, command):
 
 
 def test_the_follower_archives_a_secure_cluster(compose):
-    make_credentials(compose, "n1,n2,n3")
-    compose.environment |= {
-        "COMPOSE_FILE": "docker-compose.yml:deploy/compose.secure.yml",
-        "COMPOSE_PROFILES": "archive",
-    }
+    compose.make_credentials("n1,n2,n3")
+    compose.environment |= SECURE | {"COMPOSE_PROFILES": "archive"}
     compose("build", "n1", seconds=BUILD_SECONDS_MAX)
     compose("up", "-d", *FOUNDERS)
     compose.wait_healthy(FOUNDERS)
@@ -177,7 +156,7 @@ def test_the_follower_archives_a_secure_cluster(compose):
 
 def test_the_kubernetes_pods_form_a_cluster(compose):
     """Runs the StatefulSet's container, with its command, variables and DNS names, as four Compose services."""
-    secrets = make_credentials(compose, "*.kvstore.test.svc")
+    secrets = compose.make_credentials("*.kvstore.test.svc")
     shutil.copy(secrets.parent / "cluster", secrets)
     compose("build", "n1", seconds=BUILD_SECONDS_MAX)
     *_, stateful_set = yaml.safe_load_all((ROOT / "deploy/kubernetes/kvstore.yaml").read_text())

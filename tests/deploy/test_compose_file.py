@@ -6,11 +6,9 @@ Neither needs a Docker engine. tests/compose tests the running containers.
 
 from __future__ import annotations
 
-import json
 import os
 import re
 import subprocess
-from pathlib import Path
 from typing import Any
 
 import pytest
@@ -35,7 +33,7 @@ def services() -> dict[str, dict[str, Any]]:
     return found
 
 
-def test_each_node_has_an_address_a_volume_a_health_check_and_the_secret() -> None:
+def test_each_node_has_an_address_a_volume_and_a_health_check() -> None:
     file, found = yaml.safe_load(TEXT), services()
     ports: set[str] = set()
     for number, name in enumerate(NODES, 1):
@@ -48,12 +46,8 @@ def test_each_node_has_an_address_a_volume_a_health_check_and_the_secret() -> No
         assert node["volumes"] == [f"{name}:/var/lib/kvstore", *remembers]
         assert name in file["volumes"]
         assert node["healthcheck"]["test"][0] == "CMD"
-        assert node["secrets"] == ["cluster"]
-        assert environment["KVSTORE_CLUSTER_SECRET_FILE"] == "/run/secrets/cluster"
         assert node["read_only"] and node["cap_drop"] == ["ALL"]
     assert len(ports) == len(NODES)
-    published = [port for one in found.values() for port in one.get("ports", ())]
-    assert all(port.startswith("${KVSTORE_PUBLISH:-127.0.0.1}:") for port in published)
 
 
 def test_the_image_remembers_the_first_start_in_the_volume_that_the_founders_share() -> None:
@@ -77,15 +71,7 @@ def test_three_nodes_and_by_a_profile_five_in_three_zones() -> None:
 
 
 def test_nothing_is_asked_of_compose_that_one_generation_lacks() -> None:
-    assert set(yaml.safe_load(TEXT)) == {
-        "x-node",
-        "x-settings",
-        "x-founder",
-        "x-joiner",
-        "services",
-        "volumes",
-        "secrets",
-    }
+    assert set(yaml.safe_load(TEXT)) == {"x-node", "x-settings", "x-founder", "x-joiner", "services", "volumes"}
     for name, service in services().items():
         assert set(service) <= KEYS_OF_BOTH, name
 
@@ -130,24 +116,41 @@ def test_mounted_directories_exist() -> None:
                 assert (ROOT / volume.split(":")[0]).is_dir()
 
 
-@pytest.mark.parametrize("command", generations(), ids=" ".join)
-@pytest.mark.parametrize("profile", ["", "five"])
-def test_compose_resolves_it(command: list[str], profile: str, tmp_path: Path) -> None:
-    secret = tmp_path / "cluster"
-    secret.write_text("a secret of this test only\n")
-    environment = os.environ | {"KVSTORE_SECRET_FILE": str(secret)}
+def resolved(command, *overlays, **variables):
+    files = [part for one in (FILE, *(f"deploy/compose.{name}.yml" for name in overlays)) for part in ("-f", str(one))]
     said = subprocess.run(
-        [*command, "-f", str(FILE), *(("--profile", profile) if profile else ()), "config"],
-        capture_output=True, text=True, timeout=60, check=False, env=environment, cwd=ROOT,
+        [*command, *files, "--profile", "five", "config"],
+        capture_output=True, text=True, timeout=60, check=False, env=os.environ | variables, cwd=ROOT,
     )  # fmt: skip
     assert said.returncode == 0, said.stderr
     assert "warn" not in said.stderr.lower(), said.stderr
-    found = yaml.safe_load(said.stdout)
-    nodes = set(NODES if profile else FOUNDERS)
-    assert nodes | {"prometheus", "grafana"} <= set(found["services"])  # 1.29 shows all profiles here
-    for name in nodes:
-        assert (
-            found["services"][name]["environment"]["KVSTORE_LABELS"]
-            == services()[name]["environment"]["KVSTORE_LABELS"]
-        )
-    assert re.search(re.escape(str(secret)), json.dumps(found["secrets"]))
+    return yaml.safe_load(said.stdout)
+
+
+def addresses(service):
+    """Where its ports are published. Compose 1.29 prints them as text."""
+    return {one.split(":")[0] if isinstance(one, str) else one["host_ip"] for one in service["ports"]}
+
+
+@pytest.mark.medium
+@pytest.mark.parametrize("command", generations(), ids=" ".join)
+def test_an_open_cluster_needs_no_file_and_is_published_only_on_loopback(command):
+    found = resolved(command, "etcd", KVSTORE_PUBLISH="10.0.0.1")
+    assert "secrets" not in found
+    for name in (*NODES, "prometheus", "grafana"):
+        assert addresses(found["services"][name]) == {"127.0.0.1"}
+    assert {found["services"][name]["environment"]["KVSTORE_INSECURE"] for name in NODES} == {"true"}
+
+
+@pytest.mark.medium
+@pytest.mark.parametrize("command", generations(), ids=" ".join)
+def test_the_secure_overlay_requires_every_protection_and_publishes_only_the_nodes(command, tmp_path):
+    (secret := tmp_path / "cluster").touch()
+    found = resolved(command, "secure", KVSTORE_PUBLISH="10.0.0.1", KVSTORE_SECRET_FILE=str(secret))
+    assert found["secrets"]["cluster"]["file"] == str(secret)
+    for name in NODES:
+        node = found["services"][name]
+        assert addresses(node) == {"127.0.0.1", "10.0.0.1"}
+        assert node["environment"]["KVSTORE_INSECURE"] == "false"
+        assert {node["environment"][f"KVSTORE_{one}_MODE"] for one in ("SECRET", "TLS", "AUTH")} == {"require"}
+    assert addresses(found["services"]["prometheus"]) == addresses(found["services"]["grafana"]) == {"127.0.0.1"}
