@@ -62,7 +62,7 @@ class Router(Network):
         self._rng = rng
         self._home = home
         self._secret = folder / "secret"
-        self.flags = ("--cluster-secret-file", str(self._secret))
+        self.flags = ("--cluster-secret-file", str(self._secret), "--insecure")
         self._router: NetworkNamespace | None = None
         self._nodes: dict[str, NetworkNamespace] = {}
         self._names = {socket.inet_aton(CLIENTS): CLIENT}

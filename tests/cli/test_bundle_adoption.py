@@ -101,7 +101,13 @@ def test_a_missing_protection_starts_by_accepting(settings, contents, modes):
     assert "runs without" in bundle(ADOPT).stderr
     assert tomllib.loads(Path("c/settings.toml").read_text()).keys() == {*modes, "host"}
     assert {settings_of("n2")[mode] for mode in modes} == {"accept"}
-    assert HostFolder.read(Path("c/n2")).settings.config.listen == "10.0.0.2:7001"
+    config = HostFolder.read(Path("c/n2")).settings.config
+    assert (config.listen, config.insecure) == ("10.0.0.2:7001", True)
+
+    for mode, is_insecure in ("send", True), ("require", False):
+        Path("c/settings.toml").write_text(f'tls-mode = "{mode}"')
+        bundle()
+        assert HostFolder.read(Path("c/n2")).settings.config.insecure is is_insecure
 
 
 def test_certificates_and_the_secret_from_a_token_are_kept():

@@ -33,17 +33,13 @@ from kvstore.cli.deploy.description import (
     check_address,
 )
 from kvstore.cli.deploy.host_copy import HostCopy
+from kvstore.cli.deploy.node_settings import PROTECTIONS
 from kvstore.client.credentials import Credentials
 from kvstore.meta.policy import derive_secrets
 from kvstore.remote.rest import Rest
 from kvstore.transport.certificates import hosts_of
 
 _H = TypeVar("_H", bound=Hashable)
-_PROTECTIONS = {  # by the setting of its mode
-    "secret-mode": "a cluster secret",
-    "tls-mode": "TLS",
-    "auth-mode": "authentication",
-}
 
 
 @dataclass(frozen=True, slots=True)
@@ -143,7 +139,7 @@ def _lacking(copy: HostCopy) -> list[str]:
     """The mode settings of the protections that the host lacks."""
     config = copy.settings.config
     present = (config.cluster_secrets or config.root_tokens, config.tls_cert, config.root_tokens)
-    return [mode for mode, is_present in zip(_PROTECTIONS, present, strict=True) if not is_present]
+    return [mode for mode, is_present in zip(PROTECTIONS, present, strict=True) if not is_present]
 
 
 def _rest(copies: Sequence[HostCopy], seconds: float) -> Rest:
@@ -176,7 +172,7 @@ def _normal(address: str) -> str:
 
 
 def _warnings(copies: Sequence[HostCopy]) -> Iterator[str]:
-    if lacking := [what for mode, what in _PROTECTIONS.items() if any(mode in _lacking(copy) for copy in copies)]:
+    if lacking := [what for mode, what in PROTECTIONS.items() if any(mode in _lacking(copy) for copy in copies)]:
         yield (
             f"the cluster runs without {' or '.join(lacking)}, and stays as open until you change the modes in "
             f"{SETTINGS_FILE}, as docs/adoption.md describes"

@@ -54,7 +54,8 @@ class HostCopy:
         if (path / "secret").exists():  # the units pass it as a flag
             named["cluster-secret-file"] = str(ETC / "secret")
         files = {name: str(_locate(path, name, named[name])) for name in node_settings.FILES if name in named}
-        settings = resolve(flags={"data": str(DATA), **files}, variables={}, config_file=path / "node.toml")
+        flags = {"data": str(DATA), "insecure": True, **files}  # the node runs already, whatever protections it lacks
+        settings = resolve(flags=flags, variables={}, config_file=path / "node.toml")
         config = settings.config
         labels = {name: value for name, value in config.labels.items() if (name, value) != ("host", config.name)}
         host = replace(Host.parse(f"{config.name}={config.advertise_address}"), labels=labels)

@@ -8,6 +8,7 @@ import tomllib
 from collections.abc import Mapping
 from typing import Any
 
+from kvstore.base.config import Phase
 from kvstore.cli.deploy.description import ETC, ETCD_PORT, LOGS, SETTINGS_FILE, Bundle, Host
 from kvstore.cli.server.settings import SETTINGS
 
@@ -32,6 +33,11 @@ FILES = {  # by setting
     "cluster-secret-file": "secret",
     "root-token-file": "root-token",
     "initial-credentials": "credentials.json",
+}
+PROTECTIONS = {  # by the setting of its mode
+    "secret-mode": "a cluster secret",
+    "tls-mode": "TLS",
+    "auth-mode": "authentication",
 }
 MEMBERS = "initial-cluster"
 DECIDED = {*FILES, MEMBERS, "name", "data", "processes", "advertise", "join", "labels", "insecure"}
@@ -86,7 +92,10 @@ def settings_toml(by_host: Mapping[str, Mapping[str, Any]]) -> str:
 
 def node_toml(bundle: Bundle, host: Host, further: Mapping[str, Any]) -> str:
     header = f"# Written by kvctl bundle. Put changes in the bundle's {SETTINGS_FILE}: this file gets replaced.\n"
-    return header + "".join(_line(*setting) for setting in {**derived_settings(bundle, host), **further}.items())
+    settings = {**derived_settings(bundle, host), **further}
+    if any(further.get(mode, Phase.REQUIRE) != Phase.REQUIRE for mode in PROTECTIONS):
+        settings["insecure"] = True  # until the rollout is finished
+    return header + "".join(_line(*setting) for setting in settings.items())
 
 
 def derived_settings(bundle: Bundle, host: Host) -> dict[str, Any]:

@@ -80,6 +80,7 @@ def _settings_of(pid: int) -> ServeSettings:
         raise InstallFailed(f"{_REFUSAL} the main process of {NODE_UNIT} is not kvstore serve")
     try:
         flags = serve.make_context("serve", arguments[arguments.index("serve") + 1 :]).params
+        flags["insecure"] = True  # it runs already, whatever protections it lacks
         return resolve(
             config_file=flags.pop("config_file"),
             flags={name.replace("_", "-"): value for name, value in flags.items()},
