@@ -104,7 +104,7 @@ def simulate(
         for result in results:
             total.add(result)
             if result.unrecovered is not None:
-                click.echo(f"seed {result.seed} did not recover from its rollback: {result.unrecovered}")
+                click.echo(f"seed {result.seed} did not recover from its rollback unaided: {result.unrecovered}")
             if result.valid is not True:
                 _report_failure(result)
                 smallest = _smaller(result, shrink_seconds)
@@ -168,7 +168,7 @@ class Total:
         return (
             f"{self.seeds} seeds, {self.bad} failed, {self.unknown} unknown; {self.operations} operations, "
             f"{self.faults.total()} faults, {self.compared} states compared, {self.virtual:.0f} simulated seconds"
-            + (f"; {self.unrecovered} did not recover from a rollback, and said so" if self.unrecovered else "")
+            + (f"; {self.unrecovered} did not recover from a rollback unaided" if self.unrecovered else "")
         )
 
     def speed(self, spent: float) -> str:

@@ -20,13 +20,14 @@ Floors = dict[int, tuple[int, int]]
 """By shard: the applied index when its current membership (`conf`) was first seen."""
 
 
-def missing(cluster: SimCluster, floors: Floors, *, exact: bool = False) -> str | None:
+def missing(cluster: SimCluster, floors: Floors, *, exact: bool = False, only: int | None = None) -> str | None:
     """Return why the cluster has not converged, or None. All nodes must serve, and each shard needs a leader and all
-    its voters, healthy and caught up to `floors`. `exact` also rejects learners and surplus voters."""
+    its voters, healthy and caught up to `floors`. `exact` also rejects learners and surplus voters.
+    `only` asks about one shard."""
     away = [name for name in cluster.names if not cluster.machines[name].serves]
-    if away:  # it may hold a shard that is not visible elsewhere
+    if away and only is None:  # it may hold a shard that is not visible elsewhere
         return f"{away[0]} is not serving"
-    replicas = cluster.replicas()
+    replicas = [(name, one) for name, one in cluster.replicas() if only in (None, one.group)]
     running = {end for name in cluster.serving if (end := cluster.end_of(name)) is not None}
     members = len(cluster.names)
     for shard in sorted({replica.group for _, replica in replicas}):
@@ -92,9 +93,9 @@ def _is_left_behind(replicas: list[tuple[str, Replica]], replica: Replica) -> bo
     return state is not None and all(one.replica_id != replica.replica_id for one in state.descriptor.replicas)
 
 
-def too_much(cluster: SimCluster) -> str | None:
+def too_much(cluster: SimCluster, *, only: int | None = None) -> str | None:
     """Describe a removed replica that still exists, or return None."""
-    replicas = cluster.replicas()
+    replicas = [(name, one) for name, one in cluster.replicas() if only in (None, one.group)]
     for name, replica in replicas:
         if _is_left_behind(replicas, replica):
             return f"removed replica {replica.replica_id} of shard {replica.group} still exists on {name}"

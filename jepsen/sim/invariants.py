@@ -58,7 +58,6 @@ class InvariantChecker:
         self._mismatches: dict[SimNode, int] = {}  # that were found while suspended
         self.digests = 0  # compared
         self.states = 0
-        self.moved_at = 0.0  # when a shard's replica set last changed, or two shards merged
         self._forget()
         cluster.on_node = self._on_node
 
@@ -133,7 +132,7 @@ class InvariantChecker:
             await asyncio.sleep(LOOK_SECONDS)
 
     def _look(self, name: str, node: SimNode) -> None:
-        core, machine, moves = node.host.core, self._cluster.machines[name], self._ranges.moves
+        core, machine = node.host.core, self._cluster.machines[name]
         if node.metrics.consistency_mismatches > self._mismatches.get(node, 0):
             raise Broken("consistency", f"{name} found different hashes: {node.admin.consistency.findings()}")
         for group, buried in core.tombstones.items():
@@ -163,8 +162,6 @@ class InvariantChecker:
             target = None if state.merging is None else state.merging.target
             self._ranges.freeze(replica.group, state.applied_index, target)
             ranges_changed |= self._ranges.see(name, state.descriptor, state.applied_index)
-        if self._ranges.moves != moves:
-            self.moved_at = self._cluster.loop.time()
         if ranges_changed:
             self._ranges.check()
             self._ranges.check_node(name, [one.state.descriptor for one in core.replicas.values() if one.state])

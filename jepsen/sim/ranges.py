@@ -22,7 +22,6 @@ class Ranges:
         self._by_epoch: dict[tuple[int, int, int], tuple[ShardDescriptor, str]] = {}
         self._frozen: dict[int, tuple[int, int | None]] = {}  # shard -> (log index, merge target)
         self._over: dict[int, None] = {}  # shards that no longer exist
-        self.moves = 0  # changes of a shard's replica set, and merges: both destroy replicas
 
     def see(self, name: str, descriptor: ShardDescriptor, index: int) -> bool:
         """Record a descriptor and return whether a range changed. Raises Broken."""
@@ -35,7 +34,6 @@ class Ranges:
         if before is not None and (before.version, before.conf) >= (descriptor.version, descriptor.conf):
             return False
         self._newest[descriptor.id] = descriptor
-        self.moves += before is not None and (before.replicas != descriptor.replicas or descriptor.end > before.end)
         return before is None or before.version != descriptor.version
 
     def freeze(self, shard: int, index: int, target: int | None) -> None:

@@ -5,11 +5,9 @@ judged as usual. Markers, which are written once and never deleted, show which h
 
 Invariant: a replica that has applied a marker still has it at the end, or the cluster has, or its node has set its
     files aside, or it was removed before any leader compared its log.
-Invariant: every marker that was acknowledged before the first snapshot is in every history.
-Invariant: the cluster must serve again and converge, unless its members or replica sets have changed or shards have
-    merged since the first snapshot, a disk is damaged, or a leader that kept running has found the loss: a shard may
-    then have no majority left. Convergence is also excused if several nodes have diverged, since each may need the
-    others. The verdict must then name what is wrong.
+Invariant: every marker that was acknowledged before the first snapshot is still stored, whatever else is excused.
+Invariant: each shard serves again and converges, unless the final state shows what its replicas lack (sim/outages).
+    The verdict must then name what is wrong. Routes from an abandoned history may need one restart of all nodes.
 """
 
 from __future__ import annotations
@@ -18,22 +16,23 @@ import asyncio
 import contextlib
 import itertools
 import random
-from collections import Counter
+from collections.abc import Callable
+from functools import partial
 from typing import NamedTuple
 
 from jepsen.sim.cluster import POLL_SECONDS, SimCluster, SimulationError
-from jepsen.sim.convergence import Floors, missing, too_much
+from jepsen.sim.convergence import WHOLE_SECONDS_MAX, Floors, missing, too_much
 from jepsen.sim.faults.administration import Merge, Split, Transfer
 from jepsen.sim.faults.base import Attack, Fault
 from jepsen.sim.images import Image
 from jepsen.sim.invariants import SCAN_BYTES, SCAN_KEYS, InvariantChecker, contents
+from jepsen.sim.outages import abandoned_route, without_majority, without_membership, without_repair
 from jepsen.sim.ranges import Broken
 from jepsen.sim.verdicts import alarm, check_named
 from kvstore.base.errors import DamagedRecord, KVError
 from kvstore.base.ids import DEFAULT_KEYSPACE
 from kvstore.base.key_ranges import overlap
 from kvstore.base.shards import ShardDescriptor, keyspace_prefix, user_bounds
-from kvstore.replica.condition import Condition
 from kvstore.replica.replica import Replica
 
 PREFIXES = (b"!marker/", b"~marker/")  # before and after the workloads' keys, so usually in two shards
@@ -62,8 +61,6 @@ class Rollback(Fault):
     def __init__(self, attack: Attack, rng: random.Random) -> None:
         super().__init__(attack, rng)
         self._images: dict[str, Image] = {}  # oldest first
-        self._began = 0.0
-        self._members: dict[str, str] = {}  # at that time
         self._markers = 0
         self._acknowledged: set[bytes] = set()
         self._safe: set[bytes] = set()  # acknowledged before the first snapshot
@@ -82,7 +79,7 @@ class Rollback(Fault):
         cluster = self.cluster
         self.repeat(self._mark)
         await asyncio.sleep(self.rng.uniform(3 * MARKER_SECONDS, cluster.swarm.fault_seconds / 2))
-        self._began, self._members, self._safe = cluster.loop.time(), self._node_ids(), set(self._acknowledged)
+        self._safe = set(self._acknowledged)
         for name in self.rng.sample(cluster.names, self.count(len(cluster.names))):
             if self._images:
                 await self._make_history(self.rng.choice(GAPS_SECONDS))
@@ -90,9 +87,6 @@ class Rollback(Fault):
         await asyncio.sleep(self.rng.choice(GAPS_SECONDS))
         self.stop_repeating()
         return list(self._images)
-
-    def _node_ids(self) -> dict[str, str]:
-        return {name: "" if one.retired else one.node_id for name, one in self.cluster.machines.items()}
 
     async def _make_history(self, seconds: float) -> None:
         """Elections raise the term, so that the newest snapshot has the highest, or one that the others use again."""
@@ -118,29 +112,27 @@ class Rollback(Fault):
 
     async def _restore(self, invariants: InvariantChecker) -> str | None:
         cluster = self.cluster
-        damaged = any(machine.damaged for machine in cluster.machines.values())
-        must_recover = self._members == self._node_ids() and invariants.moved_at < self._began and not damaged
         invariants.suspend()
         down = self._put_back()
         looking = asyncio.create_task(self._supervise())
         try:
             await self._start_in_turn(down)
-            why = await self._unconverged()
+            why = await self._converge()
+            if route := abandoned_route(cluster):  # the runbook's remedy: routes are kept only in memory
+                cluster.kill(*cluster.names)
+                cluster.start(*cluster.names)
+                why = await self._converge()
             invariants.check()
             if why is not None:
                 self._check_verdict()
-                must_recover &= not _is_barred(cluster)
-            if must_recover and why is not None and not self._wait_for_each_other():
-                raise SimulationError(f"the cluster did not converge after the rollback: {why}; {alarm(cluster)}")
-            if must_recover or why is None:
-                await self._demand_service()
+                why = await self._excuses()
+            await self._demand_service()
         finally:
             looking.cancel()
-        if why is not None:
-            return why
-        self._check_markers(self._safe if must_recover else set())
-        invariants.resume()
-        return None
+        self._check_markers()
+        if why is None and route is None:
+            invariants.resume()
+        return why or route
 
     def _put_back(self) -> list[str]:
         """Return the nodes that are down, in the order of their starts."""
@@ -199,19 +191,26 @@ class Rollback(Fault):
                 found.update(key.removeprefix(keyspace_prefix(DEFAULT_KEYSPACE)) for key, _ in pairs)
         return found
 
-    async def _unconverged(self) -> str | None:
-        """Why the replicas have not become equal in time, or None."""
-        cluster, floors = self.cluster, Floors()
-        deadline = cluster.loop.time() + CONVERGE_SECONDS_MAX
-        while (why := missing(cluster, floors) or too_much(cluster) or _unequal(cluster)) is not None:
+    async def _wait_while(self, problem: Callable[[], str | None], seconds: float) -> str | None:
+        """The problem that remains after that time, or None."""
+        cluster = self.cluster
+        deadline = cluster.loop.time() + seconds
+        while (why := problem()) is not None:
             cluster.check()
             if cluster.loop.time() >= deadline:
                 break
             await asyncio.sleep(LOOK_SECONDS)
         return why
 
-    def _wait_for_each_other(self) -> bool:
-        return len({name for name, one in self.cluster.replicas() if one.condition is Condition.DIVERGED}) > 1
+    async def _converge(self) -> str | None:
+        return await self._wait_while(partial(_unconverged, self.cluster, Floors()), CONVERGE_SECONDS_MAX)
+
+    async def _excuses(self) -> str | None:
+        """What the shards that have not converged lack. Raises SimulationError if one lacks nothing."""
+        cluster = self.cluster
+        if why := await self._wait_while(partial(_unexcused, cluster, Floors()), WHOLE_SECONDS_MAX):
+            raise SimulationError(f"the cluster did not converge after the rollback: {why}; {alarm(cluster)}")
+        return "; ".join(f"{what}: {why}" for what, why in _excused(cluster).items()) or None
 
     def _check_verdict(self) -> None:
         """`Stragglers` covers the voters that lag."""
@@ -229,17 +228,21 @@ class Rollback(Fault):
                     check_named(cluster, (name, shard), "holds other records than its leader", is_member=is_voter)
 
     async def _demand_service(self) -> None:
-        descriptors = [one.leads for _, one in self.cluster.replicas()]
-        starts = {user_bounds(one)[0] for one in descriptors if one is not None and one.keyspace == DEFAULT_KEYSPACE}
+        """Every key must accept a write, unless a shard without a majority claims it."""
+        leaderless = without_majority(self.cluster)
+        held = [one.state.descriptor for _, one in self.cluster.replicas() if one.state is not None]
+        starts = {user_bounds(one)[0] for one in held if one.keyspace == DEFAULT_KEYSPACE}
         for key in sorted({b"", *PREFIXES, *starts}):
+            if any(one.id in leaderless and one.covers(keyspace_prefix(DEFAULT_KEYSPACE) + key) for one in held):
+                continue
             try:
                 await self._put(key or b"\0", SERVE_SECONDS_MAX)
             except KVError as error:
                 raise SimulationError(f"a write to {key!r} fails after the rollback: {error}") from None
 
-    def _check_markers(self, safe: set[bytes]) -> None:
+    def _check_markers(self) -> None:
         kept = {key for name in self.cluster.serving for key in self._markers_on(name)}
-        if lost := safe - kept:
+        if lost := self._safe - kept:
             raise Broken("rollback", f"{min(lost)!r} was written before the first snapshot, and is lost")
         compared = self._diverged | self._holders().keys()
         for holder, held in self._held.items():
@@ -248,11 +251,26 @@ class Rollback(Fault):
                 raise Broken("rollback", f"{holder.name} has dropped {min(lost)!r} without setting its files aside")
 
 
-def _is_barred(cluster: SimCluster) -> bool:
-    """Whether a shard has no majority of voters that may vote. A leader that kept running suspends restored ones."""
-    replicas = [one for _, one in cluster.replicas()]
-    barred = Counter(one.group for one in replicas if one.raw.barred)
-    return any(0 < len(one.raw.conf_state.voters) <= 2 * barred[one.group] for one in replicas)
+def _unconverged(cluster: SimCluster, floors: Floors, only: int | None = None) -> str | None:
+    if why := missing(cluster, floors, only=only) or too_much(cluster, only=only):
+        return why
+    unequal = (shard for shard, replicas in contents(cluster).items() if len(set(replicas.values())) > 1)
+    return next((f"the replicas of shard {shard} differ" for shard in unequal if only in (None, shard)), None)
+
+
+def _excused(cluster: SimCluster) -> dict[str, str]:
+    """By "shard N", or by the name of a node."""
+    leaderless = without_majority(cluster)
+    shards = sorted((without_repair(cluster, leaderless) | leaderless).items())
+    return {f"shard {shard}": why for shard, why in shards} | without_membership(cluster, leaderless)
+
+
+def _unexcused(cluster: SimCluster, floors: Floors) -> str | None:
+    excused = _excused(cluster)
+    if away := [name for name in cluster.names if name not in cluster.serving and name not in excused]:
+        return f"{away[0]} is not serving"
+    others = sorted({one.group for _, one in cluster.replicas() if f"shard {one.group}" not in excused})
+    return next(filter(None, (_unconverged(cluster, floors, shard) for shard in others)), None)
 
 
 def _is_merged_away(cluster: SimCluster, shard: ShardDescriptor) -> bool:
@@ -264,11 +282,6 @@ def _is_merged_away(cluster: SimCluster, shard: ShardDescriptor) -> bool:
         and (is_led or other.version > shard.version)
         for other, is_led in others
     )
-
-
-def _unequal(cluster: SimCluster) -> str | None:
-    shards = (shard for shard, replicas in contents(cluster).items() if len(set(replicas.values())) > 1)
-    return next((f"the replicas of shard {shard} differ" for shard in shards), None)
 
 
 class RollbackMajority(Rollback):
