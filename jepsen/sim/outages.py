@@ -1,6 +1,8 @@
 """Names what keeps a shard from recovering after a rollback, so that the checks excuse that shard and no other.
 
 Invariant: an excuse comes from the replicas' present states, never from the faults that led there or from the verdict.
+
+It reads the nodes' logs and routes directly, so checking does not affect the run.
 """
 
 from __future__ import annotations
@@ -10,6 +12,7 @@ from collections.abc import Collection, Iterator
 from jepsen.sim.cluster import SimCluster
 from kvstore.base.ids import META_SHARD
 from kvstore.base.key_ranges import overlap
+from kvstore.base.limits import GIB
 from kvstore.base.shards import ShardDescriptor
 from kvstore.replica.condition import RUNNING, Condition
 from kvstore.replica.replica import Replica
@@ -64,7 +67,7 @@ def abandoned_route(cluster: SimCluster) -> str | None:
     for name in cluster.serving:
         node = cluster.machines[name].node
         assert node is not None
-        router = node.admin._router  # private, since only this check needs it
+        router = node.admin._router
         for known in router.descriptors():
             route = router.route_of(known.id)
             assert route is not None
@@ -78,6 +81,16 @@ def abandoned_route(cluster: SimCluster) -> str | None:
     return None
 
 
+def unapplied(cluster: SimCluster, leaderless: Collection[int]) -> bytes:
+    """The data of the entries that these shards' replicas store, but cannot apply without a leader."""
+    entries = []
+    for _, replica in cluster.replicas():
+        log = replica.raw._core.log
+        if replica.group in leaderless and (low := max(log.applied + 1, log.first_index)) <= log.last_index:
+            entries += log.slice(low=low, high=log.last_index + 1, bytes_max=GIB)
+    return b"".join(entry.data for entry in entries)
+
+
 def _voters(replica: Replica) -> set[int]:
     return {*replica.raw.conf_state.voters, *replica.raw.conf_state.voters_outgoing}
 
@@ -87,7 +100,7 @@ def _stands(replica: Replica, lacking: dict[int, str]) -> bool:
 
 
 def _log_end(replica: Replica) -> tuple[int, int]:
-    log = replica.raw._core.log  # private, since only this check needs the last term
+    log = replica.raw._core.log
     return log.term(log.last_index), log.last_index
 
 

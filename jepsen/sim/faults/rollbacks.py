@@ -20,13 +20,15 @@ from collections.abc import Callable
 from functools import partial
 from typing import NamedTuple
 
+import msgspec
+
 from jepsen.sim.cluster import POLL_SECONDS, SimCluster, SimulationError
 from jepsen.sim.convergence import WHOLE_SECONDS_MAX, Floors, missing, too_much
 from jepsen.sim.faults.administration import Merge, Split, Transfer
 from jepsen.sim.faults.base import Attack, Fault
 from jepsen.sim.images import Image
 from jepsen.sim.invariants import SCAN_BYTES, SCAN_KEYS, InvariantChecker, contents
-from jepsen.sim.outages import abandoned_route, without_majority, without_membership, without_repair
+from jepsen.sim.outages import abandoned_route, unapplied, without_majority, without_membership, without_repair
 from jepsen.sim.ranges import Broken
 from jepsen.sim.verdicts import alarm, check_named
 from kvstore.base.errors import DamagedRecord, KVError
@@ -242,7 +244,8 @@ class Rollback(Fault):
 
     def _check_markers(self) -> None:
         kept = {key for name in self.cluster.serving for key in self._markers_on(name)}
-        if lost := self._safe - kept:
+        logged = unapplied(self.cluster, without_majority(self.cluster))
+        if lost := {key for key in self._safe - kept if msgspec.msgpack.encode(key) not in logged}:
             raise Broken("rollback", f"{min(lost)!r} was written before the first snapshot, and is lost")
         compared = self._diverged | self._holders().keys()
         for holder, held in self._held.items():
