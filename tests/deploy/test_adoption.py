@@ -1,19 +1,18 @@
 """A bundle adopts running clusters as docs/adoption.md prints it, on machines with a real systemd.
 
-The tests run in order. h1 to h3 begin as a cluster of release 0.4 without TLS, and h4 is a cluster of its own.
+The tests run in order. h1 to h3 begin as a cluster of release 0.6 without TLS, which still has the units of 0.4.
+h4 is a cluster of its own.
 """
 
 import json
-import re
 import shutil
-import subprocess
-import sys
+from pathlib import Path
 
 import pytest
 
-from tests.deploy.hosts import COMMAND_SECONDS, PLATFORM, WORKSTATION, Hosts, blocks, hosts_missing
+from tests.deploy.hosts import WORKSTATION, Hosts, blocks, hosts_missing
 from tests.package.sources import ROOT
-from tests.upgrade.programs import RELEASE_0_4, program_of
+from tests.upgrade.programs import RELEASE_0_4, RELEASE_0_6, program_of
 
 if missing := hosts_missing():
     pytest.skip(missing, allow_module_level=True)
@@ -25,6 +24,13 @@ PLAIN = "env -u KVCTL_CA_FILE -u KVCTL_TOKEN_FILE kvctl --endpoints 10.77.0.1:70
 FOLLOWER = """\
 KVCTL_ENDPOINTS=10.77.0.1:7001,10.77.0.2:7001,10.77.0.3:7001
 ARCHIVE_OPTIONS=--retain 30d --encryption-key-file /run/credentials/kvstore-archive.service/archive_key
+"""
+OPEN = """\
+name = "n{machine}"
+listen = "10.77.0.{machine}:7001"
+slow-request-ms = {machine}000
+labels = "zone=z{machine}"
+initial-cluster = "n1=10.77.0.1:7001,n2=10.77.0.2:7001,n3=10.77.0.3:7001"
 """
 SOLO = """\
 name = "solo"
@@ -48,25 +54,20 @@ def write(hosts, machine, path, text):
 
 def start_unit_of_0_4(hosts, machine, unit):
     program = "s,ExecStart=,&/usr/bin/env PYTHONPATH=/opt/old ,"
-    hosts.run(machine, f"sed '{program}' /opt/old/deploy/systemd/{unit}.service > /etc/systemd/system/{unit}.service")
+    hosts.run(machine, f"sed '{program}' /opt/old/units/{unit}.service > /etc/systemd/system/{unit}.service")
     hosts.run(machine, f"systemctl enable --now {unit}")
 
 
 @pytest.fixture(scope="module")
 def hosts(tmp_path_factory):
-    by_hand = (ROOT / "docs/operations.md").read_text().partition("## Set up a cluster by hand")[2]
-    (settings,) = re.findall(r"```toml\n(.*?)```", by_hand, re.DOTALL)
     folder = tmp_path_factory.mktemp("adoption")
-    shutil.copytree(program_of(RELEASE_0_4)["PYTHONPATH"], folder / "old")
-    orjson = ["--quiet", "--target", folder / "old", *PLATFORM, "orjson"]  # a dependency of that release
-    subprocess.run([sys.executable, "-m", "pip", "install", *orjson], check=True, timeout=COMMAND_SECONDS)
+    shutil.copytree(program_of(RELEASE_0_6)["PYTHONPATH"], folder / "old")
+    shutil.copytree(Path(program_of(RELEASE_0_4)["PYTHONPATH"], "deploy/systemd"), folder / "old/units")
     with Hosts(folder) as hosts:
         hosts.install_package()
         for machine in MACHINES:
             hosts.put(machine, folder / "old", "/opt")
-            own = settings.replace('"n1"', f'"n{machine}"').replace("0.1:", f"0.{machine}:", 1)
-            own = own.replace('"a"', f'"z{machine}"').replace("10.0.0.", "10.77.0.")
-            write(hosts, machine, "/etc/kvstore/node.toml", f"slow-request-ms = {machine}000\n{own}")
+            write(hosts, machine, "/etc/kvstore/node.toml", OPEN.format(machine=machine))
             hosts.run(machine, "umask 077; echo the-secret-of-this-test > /etc/kvstore/secret")
             start_unit_of_0_4(hosts, machine, "kvstore")
         hosts.wait(WORKSTATION, f"{PLAIN} put fruit apple")
@@ -101,16 +102,16 @@ def test_a_node_that_refuses_its_folder_runs_on_under_its_old_unit(hosts):
     output = hosts.run(1, """echo 'audit-log = "/usr/audit.log"' >> n1/node.toml; kvstore install n1""", 1)
     assert "runs with the previous ones again" in output
     hosts.run(1, "test ! -e /etc/kvstore/host.json; grep DynamicUser /etc/systemd/system/kvstore.service")
-    assert {one["version"] for one in members(hosts, PLAIN).values()} == {"0.4.0"}
+    assert {one["version"] for one in members(hosts, PLAIN).values()} == {"0.6.0"}
 
 
-def test_a_cluster_of_0_4_is_taken_over_with_its_data(hosts):
+def test_a_cluster_of_the_previous_release_is_taken_over_with_its_data(hosts):
     before = members(hosts, PLAIN)
     assert "every keyspace has a cut in /var/lib/kvstore-archive" in install(hosts)[2]
     after = members(hosts)
     assert after.keys() == before.keys()
     assert {one["labels"]["zone"] for one in after.values()} == {"z1", "z2", "z3"}
-    assert "0.4.0" not in {one["version"] for one in after.values()}
+    assert "0.6.0" not in {one["version"] for one in after.values()}
     assert hosts.run(WORKSTATION, f"{PLAIN} get fruit").strip() == "apple"
     for machine in MACHINES:
         hosts.run(machine, f"grep 'slow-request-ms = {machine}000' /etc/kvstore/node.toml")
@@ -121,6 +122,7 @@ def test_a_cluster_of_0_4_is_taken_over_with_its_data(hosts):
 def test_the_rollout_of_tls_and_authentication_is_finished(hosts):
     install(hosts, """sed -i '/tls-mode/s/accept/send/' cluster/settings.toml""")
     install(hosts, "sed -i /-mode/d cluster/settings.toml")
+    hosts.run(1, "grep insecure /etc/kvstore/node.toml", 1)
     hosts.run(WORKSTATION, f"{PLAIN} get fruit --timeout 2", 1)
     assert "UNAUTHENTICATED" in hosts.run(WORKSTATION, "unset KVCTL_TOKEN_FILE; kvctl get fruit", 1)
     assert hosts.run(WORKSTATION, "kvctl get fruit").strip() == "apple"

@@ -12,13 +12,14 @@ from pathlib import Path, PurePosixPath
 import msgspec
 from msgspec.structs import replace
 
+from kvstore.base.decoding import decode_text
 from kvstore.base.errors import StartRefused
 from kvstore.base.limits import MIB
 from kvstore.cli.deploy import node_settings
 from kvstore.cli.deploy.contents import AWS_CREDENTIALS, Files
 from kvstore.cli.deploy.description import ARCHIVE, DATA, ETC, FOLLOWER_UNIT, HOST_FILE, Archive, Host, HostRecord
 from kvstore.cli.server.settings import ServeSettings, read_file, resolve
-from kvstore.cli.text_input import decode_text, read_bounded
+from kvstore.cli.text_input import read_bounded
 
 _UNIT_ARCHIVE = "/var/lib/kvstore-archive"  # the unit's default ARCHIVE_URL
 _UNIT_0_4_FILES = f"/run/credentials/{FOLLOWER_UNIT}/{ARCHIVE}_"  # where that unit offers the files of archive/
