@@ -94,6 +94,7 @@ def test_everything_from_a_file(tmp_path: Path) -> None:
             data=Path("/var/lib/kvstore"),
             listen="0.0.0.0:7002",
             advertise="10.0.0.2:7002",
+            insecure=True,
             initial_cluster={"n1": "10.0.0.1:7001", "n2": "10.0.0.2:7002"},
             labels={"zone": "a", "host": "b"},
             cluster_secrets=(b"0123456789abcdef",),
