@@ -166,6 +166,6 @@ def test_configurations(tmp_path: Path) -> None:
     assert len(blocks) >= 2
     for block in blocks:
         file.write_text(block)
-        flags = {"data": str(tmp_path), "cluster-secret-file": str(secret)}
+        flags = {"data": str(tmp_path), "root-token-file": str(secret)}
         found = resolve(flags=flags, variables={}, config_file=file).config
         assert found.name in found.initial_cluster
