@@ -66,7 +66,7 @@ async def test_middle_of_the_data_and_key_groups() -> None:
         assert "'{order-17~'" in answer["detail"]
         status, answer = await ask(http, cluster, "n2", 2)
         assert status == 200, answer
-        assert answer["at"] == "{order-17}"
+        assert answer["at"] == "{"
         status, answer = await ask(http, cluster, "n3", answer["child"])
         assert (status, answer["code"]) == (400, "INVALID"), "one key group is all that it holds"
         whole = [row["id"] for node in cluster.nodes.values() for row in node.admin.shards() if row["indivisible"]]

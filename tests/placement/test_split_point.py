@@ -61,6 +61,22 @@ async def test_cut_is_the_nearest_to_the_middle(seed: int) -> None:
     assert len(left) < len(sizes)
     assert total(left) == cut.left_bytes == await measure_left(store, descriptor(), cut.key, 0, LongWork().next_step)
     assert abs(total(sizes) // 2 - cut.left_bytes) == best_distance(sizes)
+    assert cut.key[4:-1] <= max(left), "a shorter prefix would separate the halves"
+
+
+@pytest.mark.parametrize(
+    ("left", "right", "cut"),
+    [
+        ("session/1f2e", "session/2a3b", "session/2"),
+        ("a", "a/b", "a/"),
+        ("{a}z", "{b}a", "{b"),
+        ("é1", "ü1", "ü"),
+    ],
+)
+async def test_the_cut_is_the_shortest_prefix_in_whole_characters(left: str, right: str, cut: str) -> None:
+    sizes = {left.encode(): 10, right.encode(): 10}
+    found = await find_middle(filled(sizes), descriptor(), total(sizes), LongWork().next_step)
+    assert found.key[4:] == cut.encode() == find_balance(list(sizes) * SAMPLE_KEYS_MIN, descriptor())
 
 
 @pytest.mark.parametrize("believed", [0, 1, 10**9])
@@ -88,7 +104,7 @@ async def test_large_group_at_either_end() -> None:
     group = {b"{g}/%03d" % number: 100 for number in range(300)}
     for small in ({b"a": 1}, {b"~": 1}):
         cut = await find_middle(filled(group | small), descriptor(), total(group | small), LongWork().next_step)
-        assert cut.key == PREFIX + (b"{g}" if b"a" in small else b"~")
+        assert cut.key == PREFIX + (b"{" if b"a" in small else b"~")
 
 
 def asked(rng: random.Random, busy: list[bytes], part: float, count: int = 256) -> list[bytes]:
@@ -113,7 +129,7 @@ def test_no_cut_parts_a_busy_group(seed: int) -> None:
     busy = [b"k5{%d}/%d" % (group, number) for group in range(4) for number in range(30)]
     cut = find_balance(asked(rng, busy, 0.9), descriptor())
     assert is_legal_cut(cut)
-    assert cut in {b"k5{%d}" % group for group in range(1, 4)}
+    assert cut in {b"k5{%d" % group for group in range(1, 4)}
 
 
 @pytest.mark.parametrize(
@@ -148,9 +164,9 @@ def test_a_load_is_not_divided_before_enough_is_known_of_it() -> None:
 
 @pytest.mark.parametrize("suffix", [b"x" * 3_000, b"{" + b"x" * 3_000 + b"}"], ids=["plain", "group"])
 async def test_long_keys_split_at_a_prefix(suffix: bytes) -> None:
-    sizes = {first + suffix + last: 10 for first in (b"a", b"b") for last in (b"1", b"2")}
+    sizes = {suffix[:479] + first + suffix + last: 10 for first in (b"a", b"b") for last in (b"1", b"2")}
     cut = await find_middle(filled(sizes), descriptor(), total(sizes), LongWork().next_step)
-    assert cut.key[4:] == (b"b" + suffix)[:480] == find_balance(list(sizes) * SAMPLE_KEYS_MIN, descriptor())
+    assert cut.key[4:] == suffix[:479] + b"b" == find_balance(list(sizes) * SAMPLE_KEYS_MIN, descriptor())
     assert cut.left_bytes == total(sizes) // 2
     with pytest.raises(Invalid, match="first 480 bytes"):
         await find_middle(filled({suffix + b"1": 1, suffix + b"2": 1}), descriptor(), 6_000, LongWork().next_step)
@@ -176,7 +192,7 @@ async def test_a_search_gets_its_share_of_a_busy_loop(monkeypatch: pytest.Monkey
     busy = loop.call_soon(requests)
     cut = await find_middle(store, descriptor(), total(sizes), LongWork(lambda: now).slices(0).pause)
     busy.cancel()
-    assert cut.key == PREFIX + b"k4000" and now < 3
+    assert cut.key == PREFIX + b"k4" and now < 3
 
 
 async def test_a_slow_search_ends_in_time(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -195,5 +211,5 @@ async def test_a_slow_search_ends_in_time(monkeypatch: pytest.MonkeyPatch) -> No
         patch.setattr(asyncio, "get_running_loop", lambda: SimpleNamespace(time=lambda: now))
         cut = await find_middle(store, descriptor(), total(sizes), busy_loop)
         assert now < 60
-        assert 100_000 < cut.left_bytes == 100 * int(cut.key[-4:]) < 400_000
+        assert 100_000 < cut.left_bytes == 100 * int(cut.key[5:].ljust(4, b"0")) < 400_000
         assert [await left_of(key) for key in (b"k0100", b"k7900", b"k3000")] == [10_000, 790_000, 400_000]

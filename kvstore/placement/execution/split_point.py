@@ -1,5 +1,7 @@
 """Chooses a split key at the midpoint of a shard's data or load, never inside a key group.
 
+It is the shortest prefix that separates the halves, so that a bound seldom holds a whole key.
+
 Keys are scanned in slices of about 1 ms, yielding to the event loop in between. The scan costs a fraction of what the
 writes did and needs no counters on the write path. Concurrent writes make the result approximate, which is harmless.
 
@@ -32,8 +34,10 @@ SAMPLE_KEYS_MIN = 64
 LOAD_PART_MAX = 0.75
 """Largest fraction of the load that the busier half may keep. A split makes batching less efficient, so it must
 remove a substantial part of the load."""
+_CONTINUATION_BYTES = bytes(range(0x80, 0xC0))
 
 GiveWay = Callable[[], Awaitable[None]]
+_Gap = tuple[bytes, bytes, int]  # two neighbouring units, and the bytes before the second
 
 
 @dataclass(frozen=True, slots=True)
@@ -111,7 +115,8 @@ def find_balance(sample: Sequence[bytes], descriptor: ShardDescriptor) -> bytes:
     ]
     newer = begins[half:]
     if places:
-        cut = ordered[min(places, key=lambda place: abs(half - place))]
+        place = min(places, key=lambda place: abs(half - place))
+        cut = _separator(ordered[place - 1], ordered[place])
         left = sum(begin < cut for begin in newer)
         if max(left, len(newer) - left) <= LOAD_PART_MAX * len(newer):
             return cut
@@ -125,22 +130,34 @@ def find_balance(sample: Sequence[bytes], descriptor: ShardDescriptor) -> bytes:
 async def _walk(store: StateStore, descriptor: ShardDescriptor, half: int, budget: _Budget) -> tuple[int, Cut | None]:
     """Return (bytes scanned, the legal cut nearest to `half` bytes among those reached in time)."""
     total = 0
-    below: Cut | None = None  # the last legal cut before `half`
+    below: _Gap | None = None  # the last one before `half`
     previous = b""
+
+    def cut_at(gap: _Gap | None) -> Cut | None:
+        return gap and Cut(keyspace_prefix(descriptor.keyspace) + _separator(gap[0], gap[1]), gap[2])
+
     async for key, size in record_sizes(store, descriptor.start, descriptor.end, budget.give_way):
         if budget.spent and below is not None:
-            return total, below
+            return total, cut_at(below)
         unit = _unit_of(key[KEYSPACE_PREFIX_BYTES:])
         if total and unit != previous:
-            cut = Cut(key[:KEYSPACE_PREFIX_BYTES] + unit, total)
             if total >= half:
-                nearer = below is not None and half - below.left_bytes < total - half
-                return total, below if nearer else cut
-            below = cut
+                nearer = below is not None and half - below[2] < total - half
+                return total, cut_at(below if nearer else (previous, unit, total))
+            below = previous, unit, total
         previous = unit
         total += size
     # The scan reached the end: the remainder is one group, or the size was overestimated.
-    return total, below if total >= half else None
+    return total, cut_at(below) if total >= half else None
+
+
+def _separator(left: bytes, right: bytes) -> bytes:
+    """The shortest prefix of the unit `right` that follows the unit `left`, in whole UTF-8 characters.
+
+    It is legal, because no shorter prefix of a unit has a key group.
+    """
+    length = next(length for length in range(1, len(right) + 1) if right[:length] > left)
+    return right[: len(right) - len(right[length:].lstrip(_CONTINUATION_BYTES))]
 
 
 def _unit_of(key: bytes) -> bytes:
