@@ -228,11 +228,11 @@ class EventLog:
 
 
 def key_text(key: bytes) -> str:
-    """Format a key for display, truncating it if it is long."""
+    """Quote a key for display, truncating it if it is long. `text.without_keys` finds it by the quotes."""
     try:
         text = repr(key.decode())
     except UnicodeDecodeError:
-        text = "0x" + key.hex()
+        text = repr(key)
     return text if len(text) <= 48 else text[:45] + "..."
 
 

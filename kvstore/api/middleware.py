@@ -71,7 +71,7 @@ def edge(
                 if request.transport is not None:
                     request.transport.close()
                 return web.Response(status=400)  # never sent; aiohttp would log an exception as a server error
-            response = problem_for(error, f"{request.method} {request.path}", fatal)
+            response = problem_for(error, f"{request.method} {_route_of(request)}", fatal)
         if not request.content.is_eof() and response.status != 101:
             response.force_close()  # the rest of the body is not worth reading
         metrics.count_http(

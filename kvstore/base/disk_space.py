@@ -36,10 +36,6 @@ def counted_bytes(disk_bytes: int, own_bytes: int = 0) -> int:
     return min(disk_bytes, max(COUNTED_BYTES, COUNTED_FILES_FACTOR * own_bytes))
 
 
-def floor_bytes_before_0_6(disk_bytes: int) -> int:
-    return max(GIB, disk_bytes // 20)
-
-
 class DiskSpace(msgspec.Struct, frozen=True):
     """A node's latest look at its disk. All are 0 before the first."""
 

@@ -14,6 +14,11 @@ import msgspec
 
 from kvstore.base.ids import KeyspaceId
 
+HIDDEN_KEY = b"(hidden)"  # what a listing shows for a key outside the caller's grants
+VIEW_SHIFT = 32
+"""On a client's stream, a route with rounded bounds has a mark in the bits of its `version` from this one on. It thus
+replaces every route with real bounds in the client's table. Versions with different marks are not comparable."""
+
 
 def keyspace_prefix(keyspace: int) -> bytes:
     """The prefix of every full key in the keyspace."""

@@ -2,6 +2,15 @@
 
 from __future__ import annotations
 
+import re
+
+_QUOTATION = re.compile(r"""(?:(?<!\w)b?\\*['"]|\.\.\.).*""", re.DOTALL)
+
+
+def without_keys(text: str) -> str:
+    """A message up to its first quotation or omission. Messages name a key only by its `repr`."""
+    return _QUOTATION.sub("(hidden)", text)
+
 
 def visible(text: str) -> str:
     """Escape the characters that a terminal would act on or hide."""

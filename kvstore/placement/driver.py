@@ -25,6 +25,7 @@ from kvstore.base import documents
 from kvstore.base.errors import Conflict, Invalid, KVError, NotFound, Overloaded, Unavailable
 from kvstore.base.ids import META_SHARD
 from kvstore.base.tasks import Tasks
+from kvstore.base.text import without_keys
 from kvstore.meta.desired_state import DesiredState
 from kvstore.meta.keyspaces import KeyspaceRecord
 from kvstore.meta.members import MemberRecord
@@ -403,7 +404,9 @@ class PlacementDriver:
                 final = isinstance(error, Invalid)
                 if final and operator.state == State.RUNNING:  # otherwise the shard may no longer exist
                     self._note_refusal(operator)
-                    logger.info("shard %d: %s: %s", operator.plan.shard, operator.plan.kind, error.message)
+                    logger.info(
+                        "shard %d: %s: %s", operator.plan.shard, operator.plan.kind, without_keys(error.message)
+                    )
                 self.controller.refused(operator, error.message, final=final)
             await asyncio.sleep(RETRY_SECONDS)
 

@@ -12,6 +12,7 @@ from kvstore.operations import (
     ReadOperation,
 )
 from kvstore.operations.traits import PUBLIC, kinds_with, needs
+from kvstore.service.key_view import BLIND, KeyView
 
 _LEVELS: tuple[Access, ...] = get_args(Access)
 _RESTORES = kinds_with(lambda traits: traits.access == "admin")
@@ -36,9 +37,18 @@ class Principal:
             for access in _LEVELS[: _LEVELS.index(grant.access) + 1]:
                 prefixes.setdefault((grant.keyspace, access), set()).add(grant.prefix)
         self._prefixes = {key: tuple(sorted(found)) for key, found in prefixes.items()}  # b"" comes first
+        self._views = {
+            keyspace: KeyView.of(found) if found[0] else None
+            for (keyspace, access), found in self._prefixes.items()
+            if access == "read"
+        }
+
+    def view(self, keyspace: str) -> KeyView | None:
+        """What it may see of the keyspace's keys and shard bounds. None means all."""
+        return None if self.role == "admin" else self._views.get(keyspace, BLIND)
 
     def sees(self, keyspace: str) -> bool:
-        """Whether it may know the keyspace's name and shard bounds."""
+        """Whether it may know the keyspace's name."""
         return bool(self.role) or self.has_grant(keyspace, "read")
 
     def has_grant(self, keyspace: str, access: Access) -> bool:

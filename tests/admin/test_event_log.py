@@ -60,7 +60,7 @@ ROUTES = [
         id="split",
     ),
     pytest.param(
-        [route(2)], [route(2, b"", b"\xff")], [(Kind.SPLIT, "shard 2 was split at 0xff")], id="split, child later"
+        [route(2)], [route(2, b"", b"\xff")], [(Kind.SPLIT, "shard 2 was split at b'\\xff'")], id="split, child later"
     ),
     pytest.param(
         [route(2, b"", b"m"), route(9, b"m"), route(4, b"x")],
@@ -142,7 +142,7 @@ def test_an_event_names_a_few_of_many_shards() -> None:
 
 
 @pytest.mark.parametrize(
-    ("key", "text"), [(b"a/b", "'a/b'"), (b"\xff\x00", "0xff00"), (b"k" * 99, "'" + "k" * 44 + "...")]
+    ("key", "text"), [(b"a/b", "'a/b'"), (b"\xff\x00", "b'\\xff\\x00'"), (b"k" * 99, "'" + "k" * 44 + "...")]
 )
 def test_a_key_for_people(key: bytes, text: str) -> None:
     assert key_text(key) == text

@@ -34,7 +34,9 @@ async def test_only_an_admin_sees_the_key_that_a_finding_quotes():
             assert finding["detail"] == DETAIL
             assert withheld["disk"]["findings"] == [finding | {"detail": ""}]
             assert "tenant-secret" not in str(withheld)
-            assert [one["problem"] for one in withheld["shards"] if one["id"] == 2] == ["damaged data on disk"]
+            assert [one["problem"] for one in withheld["shards"] if one["id"] == 2] == [
+                "damaged data on disk: the record (hidden)"
+            ]
         assert shown["disk"]["scrub"]["interval_seconds"] == 86_400
 
 

@@ -59,8 +59,8 @@ class Secured:
         async with self.request(who, method, path, **options) as response:
             return response.status
 
-    async def get(self, who, path):
-        async with self.request(who, "GET", path, raise_for_status=True) as response:
+    async def get(self, who, path, **options):
+        async with self.request(who, "GET", path, raise_for_status=True, **options) as response:
             return await response.json()
 
     @asynccontextmanager

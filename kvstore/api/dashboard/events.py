@@ -1,7 +1,7 @@
 """GET /v1/events: the dashboard's server-sent events.
 
 The events are `hello` on connecting, `map` when a route changes, and `beat`, a status update, every second. One task
-encodes each update once for all subscribers.
+encodes each update once for all subscribers with the same role and grants.
 
 Invariant: nothing is polled or computed without a subscriber.
 Invariant: there are at most SUBSCRIBERS_MAX subscribers. One that falls WAITING_MAX messages behind is disconnected,
@@ -28,6 +28,7 @@ from kvstore.api.dashboard.notices import notices
 from kvstore.api.dashboard.snapshot import MapMaker, RateMeter, heat, node_rows, totals
 from kvstore.api.dashboard.standing import standing_of, troubles
 from kvstore.api.http.connection import close_on_eof
+from kvstore.api.http.identity import principal_of
 from kvstore.api.http.sockets import reset
 from kvstore.api.http.sse import RETRY, event_stream, message
 from kvstore.api.rest.arguments import query_of
@@ -36,7 +37,10 @@ from kvstore.base import documents
 from kvstore.base.clock import SystemClock
 from kvstore.base.documents.verdict import Verdict
 from kvstore.base.errors import KVError, Overloaded
+from kvstore.service import shown
+from kvstore.service.principal import Principal
 from kvstore.service.protocol import Admin, DataService
+from kvstore.wire.stream import Routes
 
 logger = logging.getLogger(__name__)
 
@@ -103,6 +107,32 @@ class Subscriber:
         return data
 
 
+class Audience:
+    """The subscribers who see the same keys."""
+
+    def __init__(self, principal: Principal) -> None:
+        self.principal = principal
+        self.subscribers: dict[Subscriber, None] = {}
+        self.last: list[bytes] = []  # the last map and beat, for new subscribers
+        self._maps = MapMaker()
+
+    def send_map(self, routing: Routes) -> None:
+        self.last = [message("map", self._maps.make(shown.routes(self.principal, routing)))]
+        self._send_last()
+
+    def send_beat(self, beat: documents.Beat) -> None:
+        self.last[1:] = [message("beat", shown.beat(self.principal, beat))]
+        self._send_last()
+
+    def _send_last(self) -> None:
+        for subscriber in list(self.subscribers):
+            subscriber.put(self.last[-1])
+
+
+def _audience_key(principal: Principal) -> object:
+    return principal.role == "admin" or tuple(principal.grants)
+
+
 class EventFeed:
     """Produces events while there are subscribers."""
 
@@ -112,11 +142,11 @@ class EventFeed:
         self._service = service
         self._admin = admin
         self._hello = hello
-        self._subscribers: dict[Subscriber, None] = {}
+        self._subscribers: dict[Subscriber, object] = {}  # with the key of their audience
+        self._audiences: dict[object, Audience] = {}
         self._task: asyncio.Task[None] | None = None
         self._closed = False
         self._clock = SystemClock()
-        self._maps = MapMaker()
         self._meter = RateMeter()
         self._members: Source[list[documents.Member]] = Source(partial(admin.members, seconds=RECORDS_SECONDS_MAX), [])
         self._census: Source[documents.Census | None] = Source(admin.observation.census, None)
@@ -127,33 +157,46 @@ class EventFeed:
         self._version = -1  # routes version of the last map
         self._shard_ids: list[int] = []  # in that map's order
         self._keyspaces: Mapping[str, int] = {}  # that map's numbers, by name
-        self._last: list[bytes] = []  # the last map and beat, for new subscribers
+        self._routing: Routes | None = None  # of that map
+        self._beat: documents.Beat | None = None  # the last one, if it is of that map
 
     @property
     def subscribers(self) -> int:
         return len(self._subscribers)
 
-    def subscribe(self, on_slow: Callable[[], None]) -> Subscriber:
+    def subscribe(self, principal: Principal, on_slow: Callable[[], None]) -> Subscriber:
         """Raises Overloaded."""
         if self._closed or len(self._subscribers) >= SUBSCRIBERS_MAX:
             raise Overloaded(f"this node serves at most {SUBSCRIBERS_MAX} dashboard connections", retry_after_ms=5_000)
         if self._task is None:
             self._begin()
-        elif self._last:
+        elif self._routing is not None:
             self._send_map()  # the cached map may predate a change that this user just made
+        key = _audience_key(principal)
+        if (audience := self._audiences.get(key)) is None:
+            audience = self._audiences[key] = Audience(principal)
+            if self._routing is not None:
+                audience.send_map(self._routing)
+            if self._beat is not None:
+                audience.send_beat(self._beat)
+        events = [event for event in self._admin.observation.events(0) if event["number"] <= self._last_event]
         hello: documents.Hello = {
             **self._hello,
             "at_ms": self._clock.wall_ms(),
             "series": list(self._series),
-            "events": [event for event in self._admin.observation.events(0) if event["number"] <= self._last_event],
+            "events": shown.events(principal, events),
         }
-        first = [RETRY, message("hello", hello), *self._last]
+        first = [RETRY, message("hello", hello), *audience.last]
         subscriber = Subscriber(first, on_slow)
-        self._subscribers[subscriber] = None
+        self._subscribers[subscriber] = key
+        audience.subscribers[subscriber] = None
         return subscriber
 
     def unsubscribe(self, subscriber: Subscriber) -> None:
-        self._subscribers.pop(subscriber, None)
+        key = self._subscribers.pop(subscriber)
+        del self._audiences[key].subscribers[subscriber]
+        if not self._audiences[key].subscribers:
+            del self._audiences[key]
         if not self._subscribers and self._task is not None:
             self._task.cancel()
             self._task = None
@@ -165,7 +208,9 @@ class EventFeed:
             subscriber.end()
 
     def _begin(self) -> None:
-        self._last.clear()
+        self._routing = self._beat = None
+        for audience in self._audiences.values():  # those of a feed that has failed
+            audience.last.clear()
         self._version = -1
         self._meter.forget()
         self._members.value, self._verdict.value = [], None  # they may be days old
@@ -216,9 +261,9 @@ class EventFeed:
         self._version = routing.version
         self._shard_ids = [route.id for route in routing.routes]
         self._keyspaces = routing.keyspaces
-        data = message("map", self._maps.make(routing))
-        self._last = [data]
-        self._send(data)
+        self._routing, self._beat = routing, None
+        for audience in list(self._audiences.values()):
+            audience.send_map(routing)
 
     def _send_beat(self) -> None:
         pulses, census, now_ms = self._pulses.value, self._census.value, self._clock.wall_ms()
@@ -257,14 +302,9 @@ class EventFeed:
         for row in beat["nodes"]:
             row["standing"] = standing_of(row, verdict)
         beat["troubles"], beat["notices"] = list(troubles(verdict).items()), list(notices(beat))
-        data = message("beat", beat)
-        del self._last[1:]
-        self._last.append(data)
-        self._send(data)
-
-    def _send(self, data: bytes) -> None:
-        for subscriber in list(self._subscribers):
-            subscriber.put(data)
+        self._beat = beat
+        for audience in list(self._audiences.values()):
+            audience.send_beat(beat)
 
 
 class EventsEndpoint:
@@ -277,14 +317,16 @@ class EventsEndpoint:
 
     async def handle(self, request: web.Request) -> web.StreamResponse:
         query_of(request, frozenset())
-        transport = request.transport
-        subscriber = self.feed.subscribe(lambda: None if transport is None else reset(transport))
+        transport, principal = request.transport, principal_of(request)
+        subscriber = self.feed.subscribe(principal, lambda: None if transport is None else reset(transport))
         try:
             response = event_stream()
             close_on_eof(request)
-            with contextlib.suppress(ConnectionError):  # the normal end: the page was closed
+            with contextlib.suppress(ConnectionError, KVError):  # the page was closed, or its credential revoked
                 await response.prepare(request)
                 while data := await subscriber.take():
+                    if _audience_key(principal_of(request)) != _audience_key(principal):
+                        break  # the page connects again
                     await response.write(data)
             return response
         finally:

@@ -124,6 +124,7 @@ const newestFirst = (a, b) => b.at_ms - a.at_ms; // events of disk damage can ar
 const now = () => Date.now() + cluster.skew; // on the node's clock
 const shardById = (id) => cluster.shards.find((shard) => shard.id === id);
 const keyspaceName = (number) => cluster.keyspaces[number] ?? String(number);
+const isHidden = (bound) => /\(hidden \d+\)$/.test(bound); // outside the viewer's grants
 function shardOfKey(key, keyspace) {
   return cluster.shards.find((shard) => (keyspace === undefined || shard.keyspace === keyspace) && shard.start <= key && (!shard.end || key < shard.end));
 }

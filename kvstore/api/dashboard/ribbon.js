@@ -218,7 +218,7 @@ function showShard() {
       fact("Shard", el("b", {}, String(shard.id)), " ", shard.trouble ? el("span", { class: shard.trouble >= TROUBLE.quorum ? "pill bad" : "pill warning" }, TROUBLE_TEXT[shard.trouble]) : ""),
       range, fact("Leader", shard.leader ? nodeName(shard.leader) : "none"), places, fact("Size", bytes(shard.bytes)),
       fact("Reads, writes", `${count(shard.reads)} /s, ${count(shard.writes)} /s`), fact("Epoch, term", `${shard.version}.${shard.conf}, ${shard.term}`),
-      fact("Data", el("a", { href: `#/keys?${new URLSearchParams({ keyspace: keyspaceName(shard.keyspace), start: toBase64(shard.start) })}` }, "browse keys")))];
+      isHidden(shard.start) || isHidden(shard.end) ? "" : fact("Data", el("a", { href: `#/keys?${new URLSearchParams({ keyspace: keyspaceName(shard.keyspace), start: toBase64(shard.start) })}` }, "browse keys")))];
   });
 }
 

@@ -18,7 +18,7 @@ function found() {
     const isOn = (shard) => shard.voters.includes(text) || shard.learners.includes(text) || shard.leader === text;
     if (named) shards = shards.filter((shard) => shard === named);
     else if (!quoted && cluster.places.has(text)) shards = shards.filter(isOn);
-    else shards = shards.filter((shard) => shard === holder);
+    else shards = shards.filter((shard) => shard === holder && !isHidden(shard.start) && !isHidden(shard.end));
   }
   const value = COLUMNS.find(([name]) => name === list.sort)[2];
   const order = (a, b) => { const one = value(a), other = value(b); return one < other ? -1 : one > other ? 1 : a.place - b.place; };
@@ -34,7 +34,8 @@ function showList() {
   byId("after").disabled = list.page >= pages - 1;
   byId("list").hidden = !shards.length;
   byId("none").hidden = shards.length > 0;
-  byId("none").textContent = list.unwell && !list.find ? "All shards are healthy." : `No match for “${list.find}”. Enter a shard id, key or node name.`;
+  const advice = cluster.shards.some((shard) => isHidden(shard.end)) ? "Your role hides shard bounds, so enter a shard id or node name." : "Enter a shard id, key or node name.";
+  byId("none").textContent = list.unwell && !list.find ? "All shards are healthy." : `No match for “${list.find}”. ${advice}`;
   showHeadings();
   keyed(byId("list").tBodies[0], shown, (shard) => shard.id, makeShard, renewShard);
 }

@@ -85,9 +85,7 @@ ABSENT = rendered(problem(CODES[Code.NOT_FOUND], "the key does not exist"))
 
 
 def refused_answer(refused: Refused) -> Rendered:
-    """Render a rejection. Repeated ones are cached, because rejecting must be cheaper than serving."""
-    if refused.routes:
-        return rendered(problem_of(error_of(refused)))
+    """Render a rejection, without its routes. Repeated ones are cached, as rejecting must be cheaper than serving."""
     return _refused_answer(refused.code, refused.message, refused.definite, refused.retry_after_ms, refused.reason)
 
 

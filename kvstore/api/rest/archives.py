@@ -7,11 +7,13 @@ from aiohttp import web
 
 from kvstore.api.http.body import BodyReader, decode_json
 from kvstore.api.http.encoding import document
+from kvstore.api.http.identity import principal_of
 from kvstore.api.rest.arguments import query_of
 from kvstore.base import documents
 from kvstore.base.errors import Invalid
 from kvstore.base.limits import KIB
 from kvstore.meta.archives import LOCATION_CHARS_MAX, ArchiveReport, RestoredFrom
+from kvstore.service import shown
 from kvstore.service.protocol import Archives
 
 _BODY_BYTES_MAX = 128 * KIB  # room for every keyspace
@@ -26,7 +28,7 @@ class ArchiveEndpoint:
 
     async def listing(self, request: web.Request) -> web.Response:
         query_of(request, frozenset())
-        return document(request, await self._archives.all())
+        return document(request, shown.archives(principal_of(request), await self._archives.all()))
 
     async def report(self, request: web.Request) -> web.Response:
         query_of(request, frozenset())

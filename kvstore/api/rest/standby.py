@@ -7,11 +7,13 @@ from aiohttp import web
 
 from kvstore.api.http.body import BodyReader, decode_body, decode_json
 from kvstore.api.http.encoding import bytes_field, document
+from kvstore.api.http.identity import principal_of
 from kvstore.api.rest.arguments import decode_name, query_of, segment_of, timeout_of
 from kvstore.base.errors import Invalid
 from kvstore.base.limits import Limits
 from kvstore.base.site import SiteChange
 from kvstore.operations.mirror import Mirror
+from kvstore.service import shown
 from kvstore.service.protocol import Sites
 
 _decode_change = msgspec.json.Decoder(SiteChange).decode
@@ -26,7 +28,7 @@ class StandbyEndpoint:
 
     async def status(self, request: web.Request) -> web.Response:
         query_of(request, frozenset())
-        return document(request, await self._sites.describe())
+        return document(request, shown.standby(principal_of(request), await self._sites.describe()))
 
     async def change(self, request: web.Request) -> web.Response:
         return document(request, await self._sites.change(await self._read_change(request)))

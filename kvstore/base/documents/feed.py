@@ -17,7 +17,7 @@ class DiskRoom(TypedDict):
 
 
 class Pulse(TypedDict, total=False):
-    """A node's statistics. It is empty if the node is too old to report any, and only `slow` if none has come yet."""
+    """A node's statistics. It is empty if the node refused to report, and only `slow` if none has come yet."""
 
     boot: str
     at_ms: int  # on its boot clock
@@ -28,7 +28,7 @@ class Pulse(TypedDict, total=False):
     security_warnings: list[str]
     reads: int  # since it started
     writes: int
-    loads: list[tuple[int, int, int]]  # (shard, reads, writes) per second; since 0.4
+    loads: list[tuple[int, int, int]]  # (shard, reads, writes) per second
     leaders: int
     replicas: int
     commit: list[int]  # the counts of a histogram
@@ -39,14 +39,14 @@ class Pulse(TypedDict, total=False):
     damaged: list[int]
     disk_full: bool
     disk_slow: bool
-    health: HealthState  # this and the following: since 0.5
+    health: HealthState
     unheard: list[str]
     stopping: bool
     defragmenting: bool
     replacing: list[str]
     disk: DiskSummary
-    not_following: list[int]  # since 0.6: all shards whose replica there does not follow
-    space: DiskRoom  # since 0.6
+    not_following: list[int]  # all shards whose replica there does not follow
+    space: DiskRoom
     slow: bool  # set by the requester: the answer is late, and the other fields are from an earlier one
 
 
@@ -139,7 +139,7 @@ class Notice(TypedDict):
 
 class NodeRow(TypedDict):
     name: str
-    node_id: NotRequired[str]  # since 0.5
+    node_id: str
     address: str
     state: str
     state_age_ms: int | None
@@ -147,17 +147,17 @@ class NodeRow(TypedDict):
     labels: dict[str, str]
     version: str
     answers: bool | None  # None if it was not polled
-    replacing: NotRequired[bool]  # since 0.5: it runs, but answers nothing until it has a new identity
-    slow: NotRequired[bool]  # since 0.4
+    replacing: bool  # it runs, but answers nothing until it has a new identity
+    slow: bool
     draining: bool
     disk_full: bool
-    disk_slow: NotRequired[bool]  # since 0.2
-    health: NotRequired[HealthState | None]  # since 0.5, and None for an older node
-    disk: NotRequired[DiskSummary | None]  # likewise
-    security_warnings: NotRequired[list[str]]  # since 0.3
+    disk_slow: bool
+    health: HealthState | None  # None if it does not answer
+    disk: DiskSummary | None  # likewise
+    security_warnings: list[str]
     capacity_bytes: int  # 0 if unknown
     used_bytes: int
-    space: NotRequired[DiskRoom | None]  # since 0.6, and None for an older node or one that does not answer
+    space: DiskRoom | None  # likewise
     uptime_ms: int | None
     clock_ms: int | None  # how far it is ahead of the sending node's clock
     reads: float | None  # per second
@@ -168,7 +168,7 @@ class NodeRow(TypedDict):
     stall_p99_ms: float | None
     failed: list[int]  # shards
     damaged: list[int]
-    standing: NotRequired[Standing]  # since 0.6
+    standing: NotRequired[Standing]
 
 
 class Beat(ChartPoint):
@@ -181,9 +181,9 @@ class Beat(ChartPoint):
     members_error: str
     nodes: list[NodeRow]
     heat: Heat
-    keyspaces: NotRequired[list[KeyspaceLoad]]  # since 0.4: the heaviest, in that order
+    keyspaces: list[KeyspaceLoad]  # the heaviest, in that order
     operators: list[Operator]
     events: list[Event]
-    verdict: NotRequired[Verdict]  # this and the following: since 0.6. Absent until the first has been gathered
+    verdict: NotRequired[Verdict]  # absent until the first has been gathered
     troubles: NotRequired[list[tuple[int, int]]]  # (shard, its worst trouble in the verdict)
     notices: NotRequired[list[Notice]]

@@ -158,7 +158,7 @@ def _node_row(view: NodeView, reached: Reached, shards: Sequence[ShardView], ver
 def _status_cells(status: documents.Status | None) -> tuple[str, ...]:
     if status is None:
         return "", duration_text(None), bytes_text(None), bytes_text(None), ""
-    memory = (status["memory"]["used_bytes"], status["memory"]["budget_bytes"]) if "memory" in status else ()
+    memory = status["memory"]["used_bytes"], status["memory"]["budget_bytes"]
     return (
         str(len(status["shards"])),
         duration_text(status["uptime_ms"] / 1_000),
@@ -185,7 +185,7 @@ async def members(target: Target) -> None:
         listed = await rest.get("/v1/members", list[documents.Member])
         seen = await _ask_members(rest) if any(row.get("ailments", []) != [] for row in listed) else {}
     for row in listed:
-        if (own := seen.get(row["node_id"])) and "state" in own.get("health", {}):
+        if own := seen.get(row["node_id"]):
             row["ailments"] = list(reasons_of(own))
     if target.json:
         print_json(listed)
@@ -259,7 +259,7 @@ async def _list_shards(target: Target) -> None:
         message = f"the list lacks shard {', '.join(map(str, missing))}: no node with a replica answered"
         raise CommandFailed("INCOMPLETE", message, hint="kvctl status shows the nodes", fields={"missing": missing})
     # One node's report is enough if the list confirms it. A node that has just joined knows no keyspace.
-    reported = {name for one in members if one.status for name in one.status.get("incomplete_keyspaces", ())}
+    reported = {name for one in members if one.status for name in one.status["incomplete_keyspaces"]}
     ranges = [(row["keyspace"], field_bytes(row, "start"), field_bytes(row, "end")) for row in rows]
     if names := uncovered(reported, ranges):
         message = f"the list lacks part of keyspace {', '.join(names)}: no running node has a replica"

@@ -7,7 +7,7 @@ from collections.abc import Iterator
 from kvstore.api.dashboard.keyspace_load import demand, is_shedding
 from kvstore.api.dashboard.warn_levels import WARN, is_short_of_space
 from kvstore.base import documents
-from kvstore.base.disk_space import floor_bytes_before_0_6
+from kvstore.base.shards import HIDDEN_KEY
 from kvstore.base.text import bytes_text
 from kvstore.cli.diagnosis.evidence import (
     BAD,
@@ -44,10 +44,7 @@ def _space_text(row: documents.NodeRow) -> str:
     size = row["capacity_bytes"]
     if not size:
         return f"its free space was not reported; run df on {row['name']}"
-    if space := row.get("space"):
-        floor = f"{bytes_text(space['floor_bytes'])} (--min-free-bytes)"
-    else:
-        floor = bytes_text(floor_bytes_before_0_6(size))
+    floor = f"{bytes_text(space['floor_bytes'])} (--min-free-bytes)" if (space := row["space"]) else "--min-free-bytes"
     return f"{bytes_text(size - row['used_bytes'])} of {bytes_text(size)} free; the node rejects writes below {floor}"
 
 
@@ -62,7 +59,7 @@ def slow_nodes(evidence: Evidence) -> Iterator[Finding]:
                 why="stalls delay all requests and heartbeats on the node; the usual cause is too little CPU",
                 next=[f"on {node.name}: top -H; vmstat 1"],
             )
-        if fsync > WARN.fsync_ms and not node.row.get("disk_slow"):
+        if fsync > WARN.fsync_ms and not node.row["disk_slow"]:
             yield Finding(
                 check="fsync",
                 level=WARNING,
@@ -105,11 +102,11 @@ def _obstacle(evidence: Evidence, keyspace: str) -> str:
     observed = evidence.observed
     shards = [shard for shard in observed.shards if shard.keyspace == keyspace]
     holders = {name for shard in shards for name in shard.voters}
-    if stalled := [name for name, node in observed.nodes.items() if name in holders and node.row.get("disk_slow")]:
+    if stalled := [name for name, node in observed.nodes.items() if name in holders and node.row["disk_slow"]]:
         return f"the disk of {', '.join(stalled)} is stalled"
     if unavailable := [shard for shard in shards if shard.leader is None]:
         return f"there is no leader of {shards_named(unavailable)}"
-    if not any(row.get("cost_per_second") for row in observed.keyspaces):
+    if not any(row["cost_per_second"] for row in observed.keyspaces):
         return "none is being served"
     return ""
 
@@ -119,13 +116,14 @@ def key_groups(evidence: Evidence) -> Iterator[Finding]:
         group = shard["large_group"]
         if group is None:
             continue
+        look = f"kvctl scan --prefix '{typed(name := field_bytes(group, 'name'))}' --limit 5"
         yield Finding(
             check="large_group",
             level=WARNING,
             what=f"shard {shard['id']} holds the key group {group['name']}, {bytes_text(group['bytes'])}",
             why="a key group cannot be split, so one leader handles all of its load",
             next=[
-                f"kvctl scan --prefix '{typed(field_bytes(group, 'name'))}' --limit 5",
+                "run `kvctl shards` with the admin role to see its name" if name == HIDDEN_KEY else look,
                 "put new keys in a new group, such as {order-18}/ after {order-17}/, and delete old keys",
             ],
         )

@@ -18,7 +18,8 @@ import click
 
 from kvstore.api.dashboard.snapshot import quantile_ms
 from kvstore.api.dashboard.standing import TROUBLES
-from kvstore.base.errors import NotFound
+from kvstore.base import documents
+from kvstore.base.errors import Forbidden, NotFound
 from kvstore.base.text import bytes_text
 from kvstore.cli import records
 from kvstore.cli.diagnosis.observed import Observed, ShardSeen, look
@@ -60,6 +61,8 @@ async def explain(target: Target, key: bytes) -> None:
         if not key:
             raise CommandFailed("INVALID", "the key must not be empty", exit_code=failure.USAGE)
         explained = Explained(key, _shard_of(observed, target.keyspace, key), observed)
+        if explained.shard.start or explained.shard.end:
+            _require_bounds(await rest.get("/v1/whoami", documents.Caller), target.keyspace, key)
         await _measure(rest, target, explained, found.members)
     if target.json:
         print_json(_document(explained))
@@ -77,6 +80,13 @@ def _shard_of(observed: Observed, keyspace: str, key: bytes) -> ShardSeen:
     if all(shard.keyspace != keyspace for shard in observed.shards):
         raise NotFound(f"there is no keyspace {keyspace!r}")
     raise CommandFailed("UNAVAILABLE", "the node has no route for this key yet", hint="Try again.")
+
+
+def _require_bounds(caller: documents.Caller, keyspace: str, key: bytes) -> None:
+    """Hidden bounds locate only the keys within the caller's grants."""
+    prefixes = [field_bytes(grant, "prefix") for grant in caller["grants"] if grant["keyspace"] == keyspace]
+    if caller["role"] != "admin" and not key.startswith(tuple(prefixes)):
+        raise Forbidden("finding a key's shard requires a grant on the key, or the admin role")
 
 
 async def _measure(rest: Rest, target: Target, explained: Explained, members: Sequence[Reached]) -> None:

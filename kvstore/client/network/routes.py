@@ -4,7 +4,8 @@ Routes arrive from GetRoutes and from rejections, possibly late and out of order
 never causes a wrong result, because the node checks the shard and its version.
 
 Invariant: routes are sorted and do not overlap. A key in a gap triggers a refresh.
-Invariant: a route is replaced only by a higher (version, term), or by more information at the same pair.
+Invariant: a route is replaced only by a higher (version, term), or by more information at the same pair, or by
+           one that was rounded to other grants.
 """
 
 from __future__ import annotations
@@ -14,7 +15,7 @@ from collections.abc import Iterable, Iterator
 
 import msgspec
 
-from kvstore.base.shards import Route
+from kvstore.base.shards import VIEW_SHIFT, Route
 
 
 class RouteTable:
@@ -92,9 +93,9 @@ class RouteTable:
             return False
         first, last = self._overlap(new)
         for old in self._routes[first:last]:
-            if old.version > new.version or (old.version == new.version and not _same_but_newer(old, new)):
+            if _is_later(old, new) or (old.version == new.version and not _same_but_newer(old, new)):
                 return False
-        if known is not None and known.version > new.version:
+        if known is not None and _is_later(known, new):
             return False
         for old in self._routes[first:last]:
             del self._by_id[old.id]
@@ -122,6 +123,10 @@ class RouteTable:
         for left, right in zip(self._routes, self._routes[1:], strict=False):
             assert left.end
             assert left.end <= right.start
+
+
+def _is_later(old: Route, new: Route) -> bool:
+    return old.version > new.version and old.version >> VIEW_SHIFT == new.version >> VIEW_SHIFT
 
 
 def _same_but_newer(old: Route, new: Route) -> bool:
