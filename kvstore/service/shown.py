@@ -123,6 +123,8 @@ def archives(principal: Principal, rows: list[documents.Archive]) -> list[docume
 def standby(principal: Principal, whole: documents.Standby) -> documents.Standby:
     if principal.role == "admin" or not whole["problem"]:
         return whole
-    problem = without_keys(whole["problem"])
-    following = None if whole["following"] is None else whole["following"] | {"problem": problem}
-    return whole | {"problem": problem, "following": following}
+    result = whole.copy()
+    result["problem"] = without_keys(whole["problem"])
+    if whole["following"] is not None:
+        result["following"] = whole["following"] | {"problem": result["problem"]}
+    return result

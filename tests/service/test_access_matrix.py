@@ -78,6 +78,8 @@ async def check_stream(api, who):
             redirect = await ask(socket, frame(operation, shard=999, keyspace=1))
             if who in allowed and isinstance(operation, snapshots.OfRange | TakeTurn):  # any node serves these
                 assert Code.FORBIDDEN not in (getattr(one, "code", None) for one in (reply, redirect)), (who, operation)
+            elif who in allowed and who == "prefix" and not ops.first_key(operation).startswith(b"a/"):
+                assert type(reply) is type(redirect) is stream.Results, operation  # the node routes these
             elif who in allowed:
                 assert (type(reply), redirect.code) == (stream.Results, Code.STALE_ROUTE), (who, operation)
             else:
