@@ -1,4 +1,4 @@
-"""Consumes the queue `jobs` under a lock, and finishes the run `begun`. Must run on every release since 0.3."""
+"""Consumes the queue `jobs` under a lock, and finishes the run `begun`. Must run on the previous release."""
 
 import asyncio
 import sys

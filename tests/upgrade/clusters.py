@@ -6,14 +6,14 @@ import asyncio
 import os
 import subprocess
 import sys
-from contextlib import asynccontextmanager, suppress
 from typing import Any
 
 from kvstore import __version__
 from kvstore.testing.polling import until
-from kvstore.testing.process_cluster import ProcessCluster
-from tests.upgrade import workload
-from tests.upgrade.programs import RELEASE_0_3, program_of
+from kvstore.testing.process_cluster import NodeProcess, ProcessCluster
+from tests.backup.programs import MAIN
+from tests.upgrade import contents
+from tests.upgrade.programs import VERSIONS, environment_of, program_of
 
 NodeRow = dict[str, Any]
 
@@ -61,41 +61,50 @@ async def check_protected(cluster: ProcessCluster, *names: str) -> None:
     await until(scrubbed, seconds=120)
 
 
-NEWER = f"{__version__} or later"
-
-
-def released_cluster(folder, nodes, release=RELEASE_0_3):
-    cluster, old = ProcessCluster(folder, nodes), program_of(release)
+def released_cluster(folder, nodes, release, **options):
+    cluster, old = ProcessCluster(folder, nodes, **options), program_of(release)
     for node in cluster.nodes.values():
         node.surroundings = old
     return cluster, old
 
 
-def kvctl(cluster, command, node="n1"):
-    program = [sys.executable, "-c", "from kvstore.cli.main import kvctl; kvctl()"]
-    arguments = ["--endpoints", cluster[node].address, *command.split()]
-    return asyncio.to_thread(subprocess.run, [*program, *arguments], capture_output=True, text=True, timeout=60)
+async def refused_start(node: NodeProcess, program: dict[str, str]) -> str:
+    """Start a stopped node, which must fail. Returns what this start has logged."""
+    before = node.log.read_text() if node.log.exists() else ""
+    node.surroundings = program
+    await node.start()
+    assert await node.ended(60) != 0
+    return node.log.read_text().removeprefix(before)
+
+
+async def python(environment, *arguments) -> str:
+    """Run Python to a successful end, and return its output."""
+    options = {"env": environment, "capture_output": True, "text": True, "timeout": 120}
+    done = await asyncio.to_thread(subprocess.run, [sys.executable, *map(str, arguments)], **options)
+    assert done.returncode == 0, (arguments, done.stdout, done.stderr)
+    return done.stdout
+
+
+def kvctl_environment(cluster, program):
+    files = {f"KVCTL_{name.upper()}": path for name, path in getattr(cluster, "credentials", {}).items() if path}
+    return os.environ | program | files | {"KVCTL_ENDPOINTS": ",".join(cluster.endpoints)}
+
+
+async def kvctl(cluster, program, *arguments) -> str:
+    """Run the kvctl of `program` as root. An empty one means this release."""
+    return await python(kvctl_environment(cluster, program), "-c", MAIN, *arguments)
+
+
+async def fill(cluster, release, generation):
+    """Write a generation of `contents` with that release's own library."""
+    await python(environment_of(release), "-m", contents.__name__, generation, *cluster.endpoints)
+
+
+async def settled(cluster, release):
+    """Wait until the release's features are on. Before 0.3, none that the tests use had to wait."""
+    if contents.since(VERSIONS[release], "0.3"):
+        await until(lambda: risen(cluster, VERSIONS[release]))
 
 
 def directory_format(folder):
     return int((folder / "FORMAT").read_text().split()[2])
-
-
-@asynccontextmanager
-async def released_client(cluster, old, version="0.3.0"):
-    """Runs workload.py on that release, and lets it check its results on exit."""
-    pipe = asyncio.subprocess.PIPE
-    process = await asyncio.create_subprocess_exec(
-        sys.executable, workload.__file__, *cluster.endpoints, env=os.environ | old, stdin=pipe, stdout=pipe
-    )
-    try:
-        assert await process.stdout.readline() == f"{version}\n".encode()
-        yield
-        process.stdin.close()
-        transfers, _ = await asyncio.wait_for(process.communicate(), 60)
-        assert process.returncode == 0
-        assert int(transfers) > 1
-    finally:
-        with suppress(ProcessLookupError):
-            process.kill()
-        await process.communicate()

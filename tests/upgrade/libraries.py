@@ -2,23 +2,21 @@
 
 import asyncio
 import json
-import os
 import sys
 from contextlib import asynccontextmanager, suppress
 
+from kvstore.testing import LocalCluster
 from tests.upgrade import workflow_program
-from tests.upgrade.programs import RELEASE_0_3, ROOT, program_of
+from tests.upgrade.programs import VERSIONS, environment_of
 
 
 @asynccontextmanager
-async def released_library(endpoints, commit=RELEASE_0_3, version="0.3.0", program=workflow_program):
-    environment = program_of(commit)
-    environment["PYTHONPATH"] += f"{os.pathsep}{ROOT}"
+async def _released_library(endpoints, commit, program):
     modules = f"asyncio, {workflow_program.__name__} as base, {program.__name__} as program"
     code = f"import {modules}; asyncio.run(base.serve({endpoints!r}, program.WORKFLOWS))"
     pipe = asyncio.subprocess.PIPE
     process = await asyncio.create_subprocess_exec(
-        sys.executable, "-c", code, env=os.environ | environment, stdin=pipe, stdout=pipe
+        sys.executable, "-c", code, env=environment_of(commit), stdin=pipe, stdout=pipe
     )
 
     async def perform(command, *batches):
@@ -26,9 +24,24 @@ async def released_library(endpoints, commit=RELEASE_0_3, version="0.3.0", progr
         return json.loads(await process.stdout.readline())
 
     try:
-        assert await process.stdout.readline() == f"{version}\n".encode()
+        assert await process.stdout.readline() == f"{VERSIONS[commit]}\n".encode()
         yield perform
     finally:
         with suppress(ProcessLookupError):
             process.kill()
         await process.communicate()
+
+
+@asynccontextmanager
+async def both_libraries(commit, program=workflow_program):
+    """A client of a new cluster, and a `perform` for that commit and for this release."""
+    async with (
+        LocalCluster(1) as cluster,
+        cluster.client() as kv,
+        _released_library(cluster.endpoints, commit, program) as old,
+    ):
+
+        async def new(command, *batches):
+            return await workflow_program.perform(kv, command, batches, program.WORKFLOWS)
+
+        yield kv, old, new

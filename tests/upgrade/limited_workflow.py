@@ -1,9 +1,5 @@
 """Starts runs that wait for one slot, by priority. Must run on every release since 0.4."""
 
-import asyncio
-import sys
-
-from kvstore.client import Client
 from kvstore.workflows import Workflows, step, workflow
 
 PRIORITIES = {"low": 0, "high": 9, "middle": 5}
@@ -20,11 +16,6 @@ async def take_turn():
     return await next_turn()
 
 
-async def main(endpoints):
-    async with Client(endpoints, timeout=30) as kv:
-        for name, priority in PRIORITIES.items():
-            await Workflows(kv).start(take_turn, id=name, priority=priority)
-
-
-if __name__ == "__main__":
-    asyncio.run(main(sys.argv[1:]))
+async def start(kv):
+    for name, priority in PRIORITIES.items():
+        await Workflows(kv).start(take_turn, id=name, priority=priority)

@@ -1,4 +1,4 @@
-"""A workflow that every release can run, for `workflow_program.serve`."""
+"""A workflow for schedules. Must run on every release since 0.6."""
 
 from kvstore.workflows import workflow
 

@@ -1,14 +1,13 @@
-"""A workflow that emits only where the library can, as during the rollout of code that begins to use a stream."""
+"""A workflow that emits before and after its signal. Must run on every release since 0.6."""
 
-from kvstore import workflows
-from kvstore.workflows import wait_signal, workflow
+from kvstore.workflows import emit, wait_signal, workflow
 
 
-@workflow(name="streaming", retention=1)
+@workflow
 async def streaming(key: str):
-    if emit := getattr(workflows, "emit", None):
-        await emit("out", key)
-    return await wait_signal("go")
+    await emit("out", key)
+    await emit("out", signal := await wait_signal("go"))
+    return signal
 
 
 WORKFLOWS = [streaming]

@@ -66,3 +66,4 @@ async def sent_whole(key: str):
 
 
 WORKFLOWS = [*workflow_program.WORKFLOWS, plain_model, from_json, sent_whole]
+RESULTS = workflow_program.RESULTS | {"plain_model": [500] * 3, "from_json": [500] * 2, "sent_whole": [500] * 2}

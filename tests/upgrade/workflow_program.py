@@ -1,4 +1,4 @@
-"""Workflows that both release 0.3.0 and the current code can run. Each waits for the signal "go" halfway.
+"""Workflows that every release since 0.3 can run. Each waits for the signal "go" halfway.
 
 `serve` takes one command from each line of its input, and prints the result as JSON.
 """
@@ -136,6 +136,17 @@ async def late_changes(key: str):
 
 WORKFLOWS = [ordinary, typed_exception, group, offset, late_changes]
 
+_ORDINARY = [1, 2, 1, "'fraud'", True, [[1, 2], {"a": None}], 3, "went", "Declined", 3]
+_FRAUD = "<Reason.FRAUD: 2>"
+RESULTS = {
+    "ordinary": _ORDINARY,
+    "typed_exception": _FRAUD,
+    "group": True,
+    "offset": 1,
+    "late_changes": [1000, _FRAUD, 1],
+}
+RESULTS_OF_0_3 = RESULTS | {"typed_exception": "2", "group": False, "offset": 2, "late_changes": [700, "2", 2]}
+
 
 async def perform(kv, command, batches, workflows=WORKFLOWS):
     """Applies the command to each workflow's run in each batch, and returns their states."""
@@ -146,8 +157,6 @@ async def perform(kv, command, batches, workflows=WORKFLOWS):
             await runs.start(one, run_id, id=run_id)
         elif command == "signal":
             await runs.signal(run_id, "go", "went")
-        elif command == "retry" and (await runs.describe(run_id)).status == "paused":
-            await runs.retry(run_id)
     if command == "work":
         async with Worker(kv, [*workflows, failing_child, typed_child]):
             for run_id in ids:
@@ -162,8 +171,6 @@ def _at_rest(run):
 
 
 def _state(run):
-    if run.status == "paused" and "needs a worker of release 0.4.0" in run.error.message:
-        return "needs 0.4.0"
     return run.result if run.status == "completed" else f"{run.status}: {run.error}"
 
 
