@@ -161,7 +161,7 @@ def test_files() -> None:
 def test_configurations(tmp_path: Path) -> None:
     """Every TOML sample is a valid node configuration."""
     secret, file = tmp_path / "secret", tmp_path / "node.toml"
-    secret.write_text("sixteen bytes and more\n")
+    secret.write_text("sixteen-bytes-and-more\n")
     blocks = [found for page in PAGES for found in re.findall(r"^```toml\n(.*?)^```$", PAGES[page], re.M | re.S)]
     assert len(blocks) >= 2
     for block in blocks:
