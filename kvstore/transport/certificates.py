@@ -86,13 +86,13 @@ def make_client(ca: KeyPair, name: str, *, days: float = LEAF_DAYS) -> KeyPair:
 
 
 def is_node(der: bytes) -> bool:
-    """Whether a verified certificate names a host and may act as both server and client.
+    """Whether a verified certificate names a host, and lists both serverAuth and clientAuth among its usages.
 
-    In X.509 a missing extended key usage allows every usage. The host name is then what marks a node.
+    In X.509 a missing extended key usage allows every usage, but openssl leaves it out of clients' certificates too.
     """
     try:
         certificate = x509.load_der_x509_certificate(der)
-        return bool(hosts_of(certificate)) and all(
+        return bool(hosts_of(certificate)) and any(
             set(_NODE_USAGES) <= set(extension.value)
             for extension in certificate.extensions
             if isinstance(extension.value, x509.ExtendedKeyUsage)

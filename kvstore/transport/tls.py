@@ -44,6 +44,17 @@ class Contexts:
     trust: Trust  # without secrets
 
 
+class _SessionWithNode(ssl.SSLObject):
+    """The dialing end. OpenSSL alone accepts any certificate that names the host, even a client's."""
+
+    def do_handshake(self) -> None:
+        super().do_handshake()
+        if not is_node(self.getpeercert(binary_form=True) or b""):
+            raise ssl.SSLCertVerificationError(
+                ssl.SSL_ERROR_SSL, "the peer's certificate lacks extendedKeyUsage=serverAuth,clientAuth"
+            )
+
+
 class NodeTls:
     """The TLS configuration of a node that peers reach at `host`. Raises StartRefused if the files are unusable."""
 
@@ -109,11 +120,6 @@ class NodeTls:
             self._refuse(f"is not trusted by --tls-ca {self._ca}: {error.verify_message}{hint}")
         except (ssl.SSLError, ValueError) as error:
             self._refuse(f"cannot complete a TLS handshake: {error}")
-        if not any(isinstance(extension.value, x509.ExtendedKeyUsage) for extension in leaf.extensions):
-            logger.warning(
-                "--tls-cert has no extended key usage. Any such certificate from this CA that names a host counts as "
-                "a node: issue client certificates with extendedKeyUsage=clientAuth"
-            )
         issuers = issuers_of(leaf, [*chain[1:], *bundle])
         self._warn_if_not_strict(server, bundle, [leaf, *issuers])
         ca_expiry = min((one.not_valid_after_utc.timestamp() for one in issuers), default=float("inf"))
@@ -156,8 +162,9 @@ class NodeTls:
             )
         if not is_node(leaf.public_bytes(Encoding.DER)):
             self._refuse(
-                f"is not a node certificate: it needs a subjectAltName for {self._host}, and its extendedKeyUsage, if "
-                "present, must include serverAuth and clientAuth. `kvctl certs node` creates one"
+                f"is not a node certificate: it needs a subjectAltName for {self._host} and "
+                "extendedKeyUsage=serverAuth,clientAuth. `kvctl certs node` creates one. Reissue the other nodes' "
+                "too if they lack this, or this node will refuse them"
             )
 
     def _context(self, bundle: list[x509.Certificate], *, server: bool) -> ssl.SSLContext:
@@ -175,6 +182,7 @@ class NodeTls:
             context.num_tickets = 0  # a resumed session would skip certificate verification
         else:
             context.hostname_checks_common_name = False
+            context.sslobject_class = _SessionWithNode
         try:
             context.load_verify_locations(cadata=b"".join(one.public_bytes(Encoding.DER) for one in bundle))
         except ssl.SSLError as error:

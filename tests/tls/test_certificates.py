@@ -63,10 +63,12 @@ def test_openssl_certificates(pki):
         openssl(pki, "x509 -req -in csr -CA ca.crt -CAkey ca.key -CAcreateserial -extfile ext -out node.crt")
         return load(pki.directory)
 
-    expiry = sign("subjectAltName=IP:127.0.0.1").contexts.expiry
+    host, usages = "subjectAltName=IP:127.0.0.1\n", "extendedKeyUsage=serverAuth,clientAuth"
+    expiry = sign(host + usages).contexts.expiry
     assert expiry["ca"] < expiry["node"]
-    for extensions in ("", *(f"subjectAltName=IP:127.0.0.1\nextendedKeyUsage={x}Auth" for x in ("server", "client"))):
-        with pytest.raises(StartRefused, match="not a node certificate"):
+    others = (f"{host}extendedKeyUsage={one}" for one in ("serverAuth", "clientAuth", "anyExtendedKeyUsage"))
+    for extensions in ("", host, usages, *others):
+        with pytest.raises(StartRefused, match=f"not a node certificate.*{usages}"):
             sign(extensions)
 
 

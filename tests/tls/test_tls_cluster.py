@@ -4,13 +4,16 @@ import asyncio
 import itertools
 import os
 import signal
+import ssl
 import subprocess
 import sys
 from contextlib import suppress
+from ipaddress import ip_address
 from pathlib import Path
 
 import aiohttp
 import pytest
+from cryptography import x509
 
 from kvstore.api.http.connection import BoundedHandler, Connection
 from kvstore.base.config import Phase
@@ -20,8 +23,10 @@ from kvstore.client.credentials import Credentials
 from kvstore.remote.rest import Rest
 from kvstore.testing import LocalCluster
 from kvstore.testing.polling import until
-from kvstore.transport.certificates import make_ca, make_node
+from kvstore.transport.certificates import _issue, make_ca, make_node
 from tests.cli.dev_process import dev
+from tests.client.fake_cluster import Cluster
+from tests.client.fake_transport import serve
 from tests.tls.requests import call
 
 
@@ -45,6 +50,31 @@ async def test_require_mode(pki, monkeypatch):
         make_node(make_ca(), "other", ["127.0.0.1"]).write(pki.directory, "other")
         with pytest.raises(aiohttp.ClientError):
             await call(address, "/v1/peer/founding", pki.context("other"))
+
+
+async def test_a_certificate_without_usages_is_only_a_clients(pki, caplog):
+    names = x509.SubjectAlternativeName([x509.IPAddress(ip_address("127.0.0.1"))])
+    unmarked, token = _issue(pki.issuer, "web", 1, [names]), "a-root-token-for-this-test"
+    files = unmarked.write(pki.directory, "web")
+    async with LocalCluster(1, root_tokens=(token,), **pki.settings) as cluster:
+        address, tls, root = cluster.address("n1"), cluster.nodes["n1"].tls, {"Authorization": f"Bearer {token}"}
+        credential = {"name": "web", "certificate": True, "role": "monitor"}
+        assert (await call(address, "/v1/tokens", pki.context(), "POST", json=credential, headers=root))[0] < 300
+        assert (await call(address, "/v1/members", pki.context("web")))[0] == 200
+        assert (await call(address, "/v1/peer/founding", pki.context("web")))[0] == 403
+
+        posing = ssl.create_default_context(ssl.Purpose.CLIENT_AUTH)
+        posing.load_cert_chain(*files)
+        async with serve(Cluster(1), tls=posing) as (other,):
+            assert (await call(other, "/", pki.context()))[0] == 404
+            with pytest.raises(aiohttp.ClientSSLError, match="lacks extendedKeyUsage"):
+                await call(other, "/", tls.contexts.client)
+
+        contexts = tls.contexts
+        unmarked.write(pki.directory, "node", replace=True)
+        tls.request_reload()
+        await until(lambda: "is not a node certificate" in caplog.text)
+        assert tls.contexts is contexts
 
 
 async def test_plaintext_connections_are_counted(pki, caplog):
