@@ -1,8 +1,10 @@
-"""Web origins (RFC 6454), as given to --allowed-origins."""
+"""Web origins (RFC 6454), as given to --allowed-origins, and how a program shows that it is no web page."""
 
 from __future__ import annotations
 
 import re
+
+PROGRAM_HEADER = "Sec-Kv-Program"  # browsers let no page set a header that starts with Sec-
 
 _ORIGIN = re.compile(r"([a-z][a-z0-9+.-]*)://([a-z0-9._-]+|\[[0-9a-f:.]+\])(?::([0-9]{1,5}))?/?")
 _DEFAULT_PORTS = {"http": 80, "https": 443}

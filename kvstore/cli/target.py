@@ -89,7 +89,7 @@ class Target:
 
     @property
     def endpoints(self) -> tuple[str, ...]:
-        """The endpoints as URLs."""
+        """The endpoints as URLs, for requests. Another client gets `addresses`, or `Rest.addresses`."""
         return tuple(dict.fromkeys(self.credentials.url(one.rpartition("://")[2]) for one in self.addresses))
 
     def client(self) -> Client:
@@ -185,7 +185,8 @@ def target_options(function: FC, *, outermost: bool = False) -> FC:
             show_default="KVCTL_ENDPOINTS, or the nodes of kvstore dev" if outermost else False,
             callback=_set_endpoints,
             expose_value=False,
-            help="Addresses of one or more nodes; the rest are discovered.",
+            help="Addresses of one or more nodes; the rest are discovered. "
+            "Beyond loopback, a token turns TLS on unless they say http://.",
         ),
         click.option(
             "--keyspace",

@@ -17,7 +17,7 @@ import aiohttp
 
 from kvstore.base.errors import Forbidden, Invalid, NotActive, Unauthenticated
 from kvstore.base.limits import KIB, MIB, STREAM_REPLY_BYTES_MAX
-from kvstore.client.credentials import Credentials, InvalidCredentials, TLSError, tls_problem
+from kvstore.client.credentials import Credentials, InvalidCredentials, TLSError
 from kvstore.client.network.tcp import ClosingConnector
 from kvstore.wire.channel import Channel, ChannelClosed, as_channel
 from kvstore.wire.framing import OFFER, naming
@@ -141,7 +141,7 @@ class WebSocketConnector:
             socket = await self._session.ws_connect(
                 credentials.url(address) + STREAM_PATH,
                 headers=headers | self._offer,
-                ssl=credentials.ssl_context() or True,
+                ssl=credentials.ssl_context_for(address) or True,
                 timeout=aiohttp.ClientWSTimeout(ws_close=CLOSE_SECONDS_MAX),
                 max_msg_size=_MESSAGE_BYTES_MAX,
                 compress=0,
@@ -157,8 +157,8 @@ class WebSocketConnector:
         except InvalidCredentials as error:  # unpickled where the files are missing
             raise TLSError(error.message) from None
         except (aiohttp.ClientError, OSError, ValueError) as error:
-            if problem := tls_problem(error):
-                raise TLSError(problem) from None
+            if problem := credentials.tls_failure(error):
+                raise (TLSError if credentials.expects_tls else ConnectionLost)(problem) from None
             if not (hint := disconnect_hint(error, credentials)):
                 raise ConnectionLost(f"cannot connect: {error}") from None
             if dropped:
@@ -187,8 +187,8 @@ class WebSocketConnector:
 async def _check_upgrade(request: aiohttp.ClientRequest, send: aiohttp.ClientHandlerType) -> aiohttp.ClientResponse:
     """Handles the responses that `ws_connect` would follow, or report without their body."""
     response = await send(request)
-    if request.is_ssl() and 300 <= response.status < 400:  # it could lead to a plaintext address
-        response.close()
+    if 300 <= response.status < 400 and (request.is_ssl() or "Authorization" in request.headers):
+        response.close()  # it could lead to a plaintext address beyond loopback
         raise ConnectionLost(f"redirects are not followed: HTTP {response.status}")
     if response.status == 400:
         async with response:

@@ -1,6 +1,8 @@
 """A client's token and TLS settings.
 
 Invariant: if TLS is on, it is on for every connection, including those to discovered addresses.
+Invariant: a token or password goes beyond loopback unencrypted only where an endpoint says http://. `uses_tls` decides
+           for every connection of the clients and kvctl.
 Invariant: no repr or error message contains a token.
 Invariant: files are validated at construction. If one is unusable later, as during its replacement, the last good
            content is used.
@@ -8,7 +10,6 @@ Invariant: files are validated at construction. If one is unusable later, as dur
 
 from __future__ import annotations
 
-import codecs
 import os
 import re
 import ssl
@@ -17,14 +18,17 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
+from kvstore.base.decoding import decode_text
 from kvstore.base.errors import Invalid, Unavailable
 from kvstore.base.limits import KIB
+from kvstore.base.loopback import is_loopback_address
 from kvstore.wire.trust import client_context
 
 File = str | os.PathLike[str]
 
 TOKEN_FILE_BYTES_MAX = 64 * KIB
 _TOKEN = re.compile(r"[!-~]{1,4096}")
+_ISSUER_UNKNOWN = (18, 19, 20, 21)  # OpenSSL's X509_V_ERR codes for a chain that ends in no trusted CA
 
 
 class InvalidCredentials(Invalid, ValueError):
@@ -51,11 +55,14 @@ class Credentials:
             raise InvalidCredentials("give either a token or a token file, not both")
         if key_file is not None and cert_file is None:
             raise InvalidCredentials("a key file needs a certificate file")
-        schemes = {endpoint.lower().rpartition("://")[0] for endpoint in endpoints}
+        given = [endpoint.lower().rstrip("/").rpartition("://") for endpoint in endpoints]
+        schemes = {scheme for scheme, _, _ in given}
+        self._says_http = "http" in schemes
+        self._bare = frozenset(address for scheme, _, address in given if not scheme)
         if ca_file is None and schemes != {"http"}:
             ca_file = os.environ.get("KVSTORE_CA_FILE") or None
         self.tls = "https" in schemes or ca_file is not None or cert_file is not None
-        if self.tls and "http" in schemes:
+        if self.tls and self._says_http:
             raise InvalidCredentials(
                 "an http:// endpoint cannot be combined with a CA file, a certificate or an https:// endpoint: "
                 "write https://HOST:PORT"
@@ -64,13 +71,15 @@ class Credentials:
         if self._token_file is not None:
             self._token = _read_token(self._token_file)
         else:
-            given = os.environ.get("KVSTORE_TOKEN", "") if token is None else token
-            self._token = "" if given == "" else _checked(given, "KVSTORE_TOKEN" if token is None else "the token")
+            text = os.environ.get("KVSTORE_TOKEN", "") if token is None else token
+            self._token = "" if text == "" else _checked(text, "KVSTORE_TOKEN" if token is None else "the token")
         if self._token and any("@" in endpoint for endpoint in endpoints):
             raise InvalidCredentials("a token cannot be combined with USER:PASSWORD@ in an endpoint")
         self._tls_files = _absolute(ca_file), _absolute(cert_file), _absolute(key_file)
         self._context: ssl.SSLContext | None = None
         self._versions: list[tuple[int, int, int]] = []  # of the files that `_context` was loaded from
+        # If no endpoint uses TLS, a failed handshake only means that a discovered address is of no use.
+        self.expects_tls = self.tls or any(map(self.uses_tls, self._bare))
         self.ssl_context()
 
     def __getstate__(self) -> dict[str, Any]:
@@ -80,8 +89,27 @@ class Credentials:
     def has_certificate(self) -> bool:
         return self._tls_files[1] is not None
 
+    def uses_tls(self, address: str) -> bool:
+        """For HOST:PORT. The answer never changes: a token file must hold a token from the start."""
+        has_secret = bool(self._token) or "@" in address
+        return self.tls or (has_secret and not self._allows_plaintext(address) and not is_loopback_address(address))
+
+    def _allows_plaintext(self, address: str) -> bool:
+        """An http:// endpoint speaks for the discovered addresses too, but not for another endpoint."""
+        return self._says_http and address.lower() not in self._bare
+
     def url(self, address: str) -> str:
-        return f"{'https' if self.tls else 'http'}://{address}"
+        """For requests only. As an endpoint, its http:// would allow more than the user did: use `endpoint`."""
+        return f"{'https' if self.uses_tls(address) else 'http'}://{address}"
+
+    def endpoint(self, address: str) -> str:
+        """HOST:PORT as an endpoint for another client, which then makes the same choices."""
+        return self.url(address) if self.tls or self._allows_plaintext(address) else address
+
+    def tls_failure(self, error: BaseException) -> str | None:
+        """`tls_problem`, and why TLS was used if the user did not ask for it."""
+        problem = tls_problem(error)
+        return problem if self.tls or not problem else f"credentials need TLS beyond loopback, but {problem}"
 
     def headers(self) -> dict[str, str]:
         """The Authorization header, if any, with the token file's current content."""
@@ -90,8 +118,15 @@ class Credentials:
                 self._token = _read_token(self._token_file)
         return {"Authorization": f"Bearer {self._token}"} if self._token else {}
 
+    def ssl_context_for(self, address: str) -> ssl.SSLContext | None:
+        """None if the connection to HOST:PORT is unencrypted. Raises InvalidCredentials."""
+        if self.tls or not self.uses_tls(address):
+            return self.ssl_context()
+        self._context = self._context or client_context(None)  # late, because loading the system's CAs is slow
+        return self._context
+
     def ssl_context(self) -> ssl.SSLContext | None:
-        """None without TLS. Reloads files that changed. Raises InvalidCredentials if they have never been loaded."""
+        """None unless `tls`. Reloads files that changed. Raises InvalidCredentials if they have never been loaded."""
         if not self.tls:
             return None
         versions = []
@@ -112,10 +147,11 @@ def tls_problem(error: BaseException | None) -> str | None:
     while error is not None:
         if isinstance(error, ssl.SSLError):
             if message := getattr(error, "verify_message", None):
-                return f"cannot verify the node's certificate: {message}"
+                step = "; give the cluster's CA file" if getattr(error, "verify_code", 0) in _ISSUER_UNKNOWN else ""
+                return f"cannot verify the node's certificate: {message}{step}"
             reason = getattr(error, "reason", None) or ""
             if reason in ("WRONG_VERSION_NUMBER", "RECORD_LAYER_FAILURE", "PACKET_LENGTH_TOO_LONG"):
-                return "the node does not serve TLS"
+                return "the node does not serve TLS; to connect unencrypted, write http://HOST:PORT"
             if "ALERT" in reason:
                 return f"the node rejected the TLS handshake: {reason.lower().replace('_', ' ')}"
         error = error.__cause__
@@ -142,8 +178,7 @@ def _read_token(path: Path) -> str:
         raise InvalidCredentials(f"cannot read the token file: {error.strerror}") from None
     if len(data) > TOKEN_FILE_BYTES_MAX:
         raise InvalidCredentials(f"{path} is too large for a token file")
-    utf16 = data.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE))  # PowerShell's `>` writes this
-    for line in map(str.strip, data.decode("utf-16" if utf16 else "utf-8-sig", "replace").splitlines()):
+    for line in map(str.strip, decode_text(data, "replace").splitlines()):
         if line and not line.startswith("#"):
             return _checked(line, f"the token in {path}")
     raise InvalidCredentials(f"{path} contains no token")

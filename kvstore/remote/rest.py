@@ -20,6 +20,7 @@ import aiohttp
 import msgspec
 
 from kvstore.base import documents
+from kvstore.base.origins import PROGRAM_HEADER
 from kvstore.base.tasks import Tasks
 from kvstore.client.connection import disconnect_hint
 from kvstore.client.credentials import Credentials, tls_problem
@@ -70,6 +71,11 @@ class Rest:
         """The base URL of the node at HOST:PORT."""
         return self._credentials.url(address)
 
+    @property
+    def addresses(self) -> tuple[str, ...]:
+        """The current endpoints, written for another client."""
+        return tuple(self._credentials.endpoint(url.partition("://")[2]) for url in self.endpoints)
+
     def session(self, **options: Any) -> aiohttp.ClientSession:
         """A new session that sends the credentials and follows no redirect. The caller closes it."""
         credentials = self._credentials
@@ -77,17 +83,17 @@ class Rest:
         class Request(aiohttp.ClientRequest):
             """Uses the current CA and certificate files, because a session may outlive their rotation."""
 
-            def __init__(self, *arguments: Any, **keywords: Any) -> None:
-                keywords["ssl"] = credentials.ssl_context() or True
-                super().__init__(*arguments, **keywords)
+            def __init__(self, method: str, url: Any, **keywords: Any) -> None:
+                keywords["ssl"] = credentials.ssl_context_for(_address_of(url)) or True
+                super().__init__(method, url, **keywords)
 
         return aiohttp.ClientSession(
             connector=ClosingConnector(), request_class=Request, middlewares=[self._send], **options
         )
 
     async def _send(self, request: aiohttp.ClientRequest, send: aiohttp.ClientHandlerType) -> aiohttp.ClientResponse:
-        assert request.is_ssl() or not self._credentials.tls, "build URLs with Rest.url"
-        request.headers.update(self._credentials.headers())
+        assert request.is_ssl() or not self._credentials.uses_tls(_address_of(request.url)), "use Rest.url"
+        request.headers.update({PROGRAM_HEADER: "1", **self._credentials.headers()})
         try:
             async with self.freezes.waiting_for(str(request.url.origin())):
                 response = await send(request)
@@ -117,8 +123,9 @@ class Rest:
 
     def unreachable(self, errors: Sequence[BaseException] = ()) -> CommandFailed:
         """The failure to report when no endpoint answered, given the errors of the attempts."""
-        for problem in filter(None, map(tls_problem, errors)):
-            return CommandFailed("TLS_ERROR", problem, hint=failure.ACCESS_HINTS["TLS_ERROR"])
+        if self._credentials.expects_tls:
+            for problem in filter(None, map(self._credentials.tls_failure, errors)):
+                return CommandFailed("TLS_ERROR", problem, hint=failure.ACCESS_HINTS["TLS_ERROR"])
         cause = max((disconnect_hint(error, self._credentials) for error in errors), default="")
         hint = "Is the cluster running (kvstore dev)? Set its addresses with --endpoints or KVCTL_ENDPOINTS"
         if errors and all(isinstance(error, TimeoutError) for error in errors):
@@ -315,6 +322,11 @@ class Report(Rest):
                     return
                 errors.append(outcome.__cause__ or outcome)
         raise self.unreachable(errors)
+
+
+def _address_of(url: Any) -> str:
+    """HOST:PORT of one of aiohttp's URLs, whose class it does not export."""
+    return f"{url.host_subcomponent}:{url.port}"
 
 
 def is_unavailable(failed: CommandFailed) -> bool:

@@ -60,7 +60,7 @@ def _locked(target: Target, url: str, rest: Rest | None, file_url: str) -> Itera
     from kvstore.client import SyncClient  # deferred, to keep startup fast
     from kvstore.recipes import JoinTimeout, Lock, LockTimeout
 
-    addresses = rest.endpoints if rest else target.addresses
+    addresses = rest.addresses if rest else target.addresses
     target = replace(target.for_children(), keyspace=LOCK_KEYSPACE, addresses=addresses)
     with ExitStack() as stack:
         try:

@@ -145,7 +145,7 @@ def dial(address: str, credentials: Credentials, keyspace: str = "") -> tuple[Bl
     try:
         connected = _connect(host, int(port))
         try:
-            if (context := credentials.ssl_context()) is not None:
+            if (context := credentials.ssl_context_for(address)) is not None:
                 connected = context.wrap_socket(connected, server_hostname=host, do_handshake_on_connect=False)
                 forks.track(connected)
                 connected.do_handshake()
