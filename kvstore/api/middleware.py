@@ -50,7 +50,7 @@ def edge(
     async def respond(request: web.Request, handler: Handler) -> web.StreamResponse:
         started = now()
         try:
-            guard.check(request.headers)
+            guard.check(request.headers, request.method, request.path, request.transport)
             refuse_unsupported(request)
             preflight = guard.preflight(request)
             if preflight is None:

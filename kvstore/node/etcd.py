@@ -115,7 +115,7 @@ class NodeEtcd:
         methods = [one for module in (kv, watch, lock, election) for one in module.methods(batcher)]
         methods += lease.methods(batcher, RangeReader(batcher), availability, parts.admin.renewal_backlog.note)
         methods += self._snapshots(parts, availability).methods()
-        guard = BrowserGuard(config.allowed_origins, (config.listen, config.advertise_address))
+        guard = BrowserGuard.of(config, parts.authenticator)
         traffic, exporter = NodeTraffic(), self._make_exporter(parts, availability)
         for address, listener in self.sockets.items():
             endpoint = Endpoint(

@@ -30,9 +30,8 @@ async def api(start: Serve) -> Served:
         {"Origin": "http://app.example"},
         {"Sec-Fetch-Site": "cross-site", "Sec-Fetch-Mode": "no-cors"},
         {"Host": "rebound.example", "Origin": "http://rebound.example"},
-        {"Host": "rebound.example", "Accept-Language": "*"},
-        {"Host": "rebound.example", "X-Forwarded-Host": "localhost", **BROWSER},
-        {"Host": "127.0.0.1.rebound.example", **BROWSER},
+        {"Host": "rebound.example", "Origin": "null"},
+        {"Host": "neighbour.local", "Origin": "http://neighbour.local"},
     ],
 )
 async def test_foreign_pages_are_refused(api: Served, headers: dict[str, str]) -> None:
@@ -55,9 +54,9 @@ async def test_foreign_pages_are_refused(api: Served, headers: dict[str, str]) -
         {"Host": "app.example", **BROWSER},
         {"Host": "upstream", "Origin": APP, **BROWSER},
         {"Sec-Fetch-Site": "cross-site", "Sec-Fetch-Mode": "navigate", **BROWSER},
-        {"Host": "proxy.example"},
-        {"Host": "proxy.example", "User-Agent": "node", "Accept-Language": "*", "Sec-Fetch-Mode": "cors"},
-        {"Host": "proxy.example", "User-Agent": "Mozilla/5.0 (Windows NT 10.0) PowerShell/7.4"},
+        *({"Host": host} for host in ("kvstore:7001", "kv.shop.svc.cluster.local", "host.docker.internal:7001")),
+        {"Host": "proxy.example", "Sec-Kv-Program": "1"},
+        {"Host": "proxy.example", "Origin": "http://proxy.example", "Sec-Kv-Program": "1"},
     ],
 )
 async def test_own_pages_and_programs_are_served(api: Served, headers: dict[str, str]) -> None:
@@ -67,13 +66,21 @@ async def test_own_pages_and_programs_are_served(api: Served, headers: dict[str,
         assert not socket.closed
 
 
-async def test_a_websocket_library_may_send_its_proxy_as_origin(api: Served) -> None:
-    headers = {"Host": "proxy.example", "Origin": "http://proxy.example"}
-    async with (
-        aiohttp.ClientSession(skip_auto_headers=["User-Agent"]) as http,
-        http.ws_connect(api.url + "/v1/stream", headers=headers) as socket,
-    ):
-        assert not socket.closed
+@pytest.mark.parametrize(
+    "host",
+    ["rebound.example", "rebound.example.:7001", "example.", "127.0.0.1.example", "localhost.example", "a.notlocal"],
+)
+@pytest.mark.parametrize("headers", [{}, BROWSER, {"X-Forwarded-Host": "localhost"}, {"Authorization": "Bearer a"}])
+async def test_a_strangers_name_gets_no_read_whatever_the_page_sends(
+    api: Served, host: str, headers: dict[str, str]
+) -> None:
+    async with aiohttp.ClientSession(skip_auto_headers=["User-Agent"], headers={"Host": host, **headers}) as http:
+        for method, path in (("GET", KEY), ("HEAD", KEY), ("GET", "/v1/kv/default"), ("GET", "/v1/stream")):
+            async with http.request(method, api.url + path) as response:
+                assert response.status == 403
+        assert not api.router.calls
+        async with http.put(api.url + KEY) as response, http.ws_connect(api.url + "/v1/stream") as socket:
+            assert (response.status, socket.closed) == (200, False), "a page would have sent its Origin"
 
 
 async def test_only_allowed_origins_get_cors_headers(api: Served) -> None:

@@ -1,57 +1,100 @@
 """Stops web pages from using a node through their visitor's browser: cross-origin requests and DNS rebinding.
 
-A page that points its own DNS name at the node is same-origin to the browser, and only `Host` gives it away. Programs
-reach nodes under any name (proxies, Kubernetes services), so `Host` is checked for browsers only.
+A page that points its own DNS name at the node is same-origin to the browser, and only `Host` gives it away.
 
 Invariant: a request with an `Origin` is served only if that is the node's own origin or an allowed one.
-Invariant: `X-Forwarded-*` and `Forwarded` are never trusted: a same-origin page can set them.
+Invariant: an anonymous plaintext request that a page could have sent gets no data under a name that a stranger can own.
+Invariant: nothing that a page can set or remove counts in its favour, such as `User-Agent` or `X-Forwarded-Host`.
 """
 
 from __future__ import annotations
 
+import asyncio
 import ipaddress
 import re
 from collections.abc import Iterable, Mapping
+from enum import Enum, auto
+from functools import lru_cache
 
 from aiohttp import web
 
-from kvstore.base.errors import Forbidden
-from kvstore.base.origins import normalize_origin
+from kvstore.admin.peer_api import FOUNDING_PATH
+from kvstore.api.http.identity import identify
+from kvstore.base.config import EtcdAddress, NodeConfig
+from kvstore.base.errors import Forbidden, KVError
+from kvstore.base.origins import PROGRAM_HEADER, normalize_origin
+from kvstore.service.authenticator import Authenticator
 
-GUARD_HEADERS = ("Host", "Origin", "User-Agent", "Accept-Language", "Sec-Fetch-Site", "Sec-Fetch-Mode", "Upgrade")
-"""Every header that `BrowserGuard.check` reads."""
+GUARD_HEADERS = ("Host", "Origin", "Sec-Fetch-Site", "Sec-Fetch-Mode", "Sec-WebSocket-Key", PROGRAM_HEADER)
+"""Every header that `BrowserGuard.check` reads, besides `Authorization`."""
 
 RESPONSE_HEADERS = {"Cache-Control": "no-store", "X-Content-Type-Options": "nosniff"}
 """Defaults for every response: a cached read is not linearizable, and a value must not be loaded as a script."""
 
+HOSTS_CACHED = 64
+
+_PROBES = frozenset({"/healthz", "/readyz", "/health", "/livez", "/version", FOUNDING_PATH})  # they serve no data
+_LOCAL_DOMAINS = (".local", ".internal", ".home.arpa", ".test")  # reserved: the public DNS never delegates them
 _OTHER_SITES = ("cross-site", "same-site")
 _PORT = re.compile(r":[0-9]*\Z")
+
+
+class _Owner(Enum):
+    """Who decides where a host name points."""
+
+    OPERATOR = auto()
+    LOCAL_NETWORK = auto()
+    ANYONE = auto()
 
 
 class BrowserGuard:
     """`addresses` are the node's own, as HOST:PORT. Raises ValueError for a malformed origin."""
 
-    def __init__(self, allowed_origins: Iterable[str] = (), addresses: Iterable[str] = ()) -> None:
+    def __init__(
+        self,
+        allowed_origins: Iterable[str] = (),
+        addresses: Iterable[str] = (),
+        authenticator: Authenticator | None = None,
+    ) -> None:
         self._origins = frozenset(map(normalize_origin, allowed_origins))
+        self._authenticator = authenticator
         authorities = ("localhost", *addresses, *(origin.partition("://")[2] for origin in self._origins))
-        self._names = frozenset(map(_host_name, authorities))
+        names = frozenset(map(_host_name, authorities))
+        self._owner = lru_cache(HOSTS_CACHED)(lambda host: _owner(host, names))
 
-    def check(self, headers: Mapping[str, str]) -> None:
+    @classmethod
+    def of(cls, config: NodeConfig, authenticator: Authenticator | None = None) -> BrowserGuard:
+        etcd = (one.address for one in (*config.etcd_listeners, *map(EtcdAddress.parse, config.etcd_advertise)))
+        return cls(config.allowed_origins, (config.listen, config.advertise_address, *etcd), authenticator)
+
+    def check(
+        self, headers: Mapping[str, str], method: str, path: str, transport: asyncio.BaseTransport | None
+    ) -> None:
         """Raises Forbidden."""
-        origin = headers.get("Origin")
-        if origin is not None:
-            if origin in self._origins:
-                return
-            host = headers.get("Host", "").lower()
-            if origin.lower() not in (f"http://{host}", f"https://{host}"):
+        self.check_origin(headers)
+        host = headers.get("Host", "")
+        if (owner := self._owner(host)) is _Owner.OPERATOR:
+            return
+        # A browser adds `Origin` to every WebSocket handshake, and to every method but GET and HEAD.
+        if "Origin" in headers:
+            is_safe = headers["Origin"] in self._origins
+        else:
+            is_safe = owner is _Owner.LOCAL_NETWORK or method not in ("GET", "HEAD") or "Sec-WebSocket-Key" in headers
+        if not (is_safe or PROGRAM_HEADER in headers or path in _PROBES or self._is_vouched_for(headers, transport)):
+            raise Forbidden(
+                f"this node does not know the host name in {host[:100]!r} (DNS rebinding protection): use its IP "
+                f"address, or add http://{host[:100]} to its --allowed-origins. A program can instead send the header "
+                f"`{PROGRAM_HEADER}: 1`"
+            )
+
+    def check_origin(self, headers: Mapping[str, str]) -> None:
+        """Enough where no data is served. Raises Forbidden."""
+        if "Origin" in headers:
+            origin, host = headers["Origin"], headers.get("Host", "").lower()
+            if origin not in self._origins and origin.lower() not in (f"http://{host}", f"https://{host}"):
                 raise Forbidden(f"the origin {origin[:100]!r} is not allowed; add it to --allowed-origins")
         elif headers.get("Sec-Fetch-Site") in _OTHER_SITES and headers.get("Sec-Fetch-Mode") != "navigate":
             raise Forbidden("a page of another origin may not embed this node's responses")
-        if _is_browser(headers) and not self._is_trusted(host := headers.get("Host", "")):
-            raise Forbidden(
-                f"browsers may not reach this node as {host[:100]!r} (DNS rebinding protection); "
-                "use its IP address, or add the page's origin to --allowed-origins"
-            )
 
     def preflight(self, request: web.Request) -> web.Response | None:
         """The response to an allowed origin's CORS preflight, or None for any other request."""
@@ -74,29 +117,32 @@ class BrowserGuard:
             response.headers["Access-Control-Expose-Headers"] = "*"
             response.headers.add("Vary", "Origin")
 
-    def _is_trusted(self, host: str) -> bool:
-        """Whether a stranger's DNS server has no say in where this host points."""
-        name = _host_name(host)
-        if name in self._names or name.endswith(".localhost"):
+    def _is_vouched_for(self, headers: Mapping[str, str], transport: asyncio.BaseTransport | None) -> bool:
+        """By the node's certificate, which a browser has compared with the name, or by the caller's credential."""
+        if transport is not None and not transport.is_closing() and transport.get_extra_info("ssl_object") is not None:
             return True
-        try:
-            ipaddress.ip_address(name)
-        except ValueError:
+        if (authenticator := self._authenticator) is None:
             return False
-        return True
+        if authenticator.required:  # every route that serves data asks for one
+            return True
+        caller = identify(authenticator, headers, None)
+        try:
+            authenticator.principal(caller)
+        except KVError:
+            return False
+        return caller.proof is not None
+
+
+def _owner(host: str, own_names: frozenset[str]) -> _Owner:
+    name = _host_name(host)
+    if name in own_names or name.endswith(".localhost"):
+        return _Owner.OPERATOR
+    try:
+        ipaddress.ip_address(name)
+    except ValueError:
+        return _Owner.LOCAL_NETWORK if "." not in host or name.endswith(_LOCAL_DOMAINS) else _Owner.ANYONE
+    return _Owner.OPERATOR
 
 
 def _host_name(authority: str) -> str:
     return _PORT.sub("", authority).strip("[]").removesuffix(".").lower()
-
-
-def _is_browser(headers: Mapping[str, str]) -> bool:
-    """A same-origin GET over plain HTTP has neither `Origin` nor `Sec-Fetch-*`, so weaker signs count too."""
-    if "Sec-Fetch-Site" in headers:
-        return True
-    if "Accept-Language" in headers and "Sec-Fetch-Mode" not in headers:  # Node.js sends both; a page cannot add Sec-*
-        return True
-    agent = headers.get("User-Agent", "")
-    if "Origin" in headers:  # some WebSocket libraries send one; a page cannot remove a handshake's User-Agent
-        return bool(agent) or "Upgrade" not in headers
-    return agent.startswith("Mozilla/") and "PowerShell" not in agent and "(compatible;" not in agent

@@ -147,7 +147,7 @@ class DataPath:
         session, timeout_ms = NO_SESSION, DEADLINE_MS_DEFAULT
         service = self._service
         try:
-            self._guard.check(headers)
+            self._guard.check(headers, method, path, transport)
             if self._authenticator is not None:
                 caller = identify(self._authenticator, headers, transport)
                 if not self._authenticator.principal(caller).has_grant(keyspace, "read"):

@@ -101,11 +101,8 @@ def build_app(
 
 
 def _answer_browser(guard: BrowserGuard, request: web.Request) -> web.Response | None:
-    """Every RPC is a POST, to which browsers always add `Origin`. Other clients may use any host name and headers."""
-    if "Origin" not in request.headers and request.path != "/metrics":
-        return None
     try:
-        guard.check(request.headers)
+        guard.check(request.headers, request.method, request.path, request.transport)
     except Forbidden as error:
         return _error_response(RpcError(Status.PERMISSION_DENIED, f"kvstore: {error.message}"))
     return guard.preflight(request)
