@@ -10,10 +10,12 @@ from string import Template
 
 import pytest
 
+from kvstore.base.security import PROTECTIONS, required_by
 from kvstore.cli.deploy.install import PURGED
 from kvstore.cli.main import kvctl
-from kvstore.cli.server.settings import SETTINGS
+from kvstore.cli.server.settings import SETTINGS, resolve
 from kvstore.remote import failure
+from kvstore.testing.secure import secure_flags
 
 ROOT = Path(__file__).parents[2]
 UNIT = ROOT / "deploy" / "systemd" / "kvstore.service"
@@ -42,6 +44,17 @@ def test_its_command_and_what_it_says_of_exit_codes_fit_the_program() -> None:
     assert command.startswith(f"{PROGRAM} serve ")
     assert "RestartPreventExitStatus=2" in text  # of cli/server/serve: refused to start
     assert not re.search("^LoadCredential", text, re.MULTILINE), "a reload would read a stale copy"
+
+
+def test_its_command_with_the_manuals_settings_requires_every_protection(tmp_path):
+    secure_flags(etc := tmp_path / "etc", ["10.0.0.1"])
+    by_hand = (ROOT / "docs/operations.md").read_text().partition("## Set up a cluster by hand")[2]
+    (sample,) = re.findall(r"```toml\n(.*?)```", by_hand, re.DOTALL)
+    (etc / "node.toml").write_text(sample.replace("/etc/kvstore", str(etc)))
+    (command,) = re.findall(r"^ExecStart=.*$", UNIT.read_text().replace("/etc/kvstore", str(etc)), re.MULTILINE)
+    flags = dict(re.findall(r"--([\w-]+) (\S+)", command))
+    config = resolve(config_file=Path(flags.pop("config")), flags=flags, variables={}).config
+    assert (set(required_by(config)), config.insecure) == (set(PROTECTIONS), False)
 
 
 def test_it_remembers_the_first_start_in_a_writable_folder_that_a_purge_deletes() -> None:
