@@ -145,6 +145,7 @@ def test_dashboards_show_every_metric_of_the_store() -> None:
         "kvstore_build_info",  # kvctl members
         "kvstore_gossip_packets_total",  # the byte count is shown
         "kvstore_gossip_hints",  # GET /v1/routes
+        "kvstore_protection_required",  # kvctl doctor
         "kvstore_gossip_send_errors_total",  # errors are in the log
         "kvstore_storage_automatic_defrags_total",  # the files' sizes are shown, and runs are in the log
         "kvstore_host_restart_age_seconds",  # for doctor; the restarts themselves are shown
