@@ -25,7 +25,7 @@ from typing import Any
 
 from kvstore.base.config import EtcdAddress
 from kvstore.base.errors import StartRefused
-from kvstore.base.security import is_loopback
+from kvstore.base.loopback import is_loopback
 from kvstore.cli.server.dev_security import UNSECURED, DevSecurity
 from kvstore.system.child_process import signal_child, start_child
 from kvstore.system.private_files import FILE_MODE, make_private_directory
