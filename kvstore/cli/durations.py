@@ -7,30 +7,23 @@ from datetime import UTC, datetime, timedelta
 from fractions import Fraction
 from itertools import product
 
+import click
+
 from kvstore.base.policy_document import DURATION_SECONDS_MAX
-from kvstore.base.times import EPOCH, parse_rfc_3339
+from kvstore.base.times import EPOCH, TIME_MS_MAX, from_ms
 
 _UNIT_MS = {"ms": 1, "s": 1_000, "m": 60_000, "h": 3_600_000, "d": 86_400_000}
 _NUMBER = r"[0-9]{1,12}(?:\.[0-9]{1,9})?"
 _PART = rf"({_NUMBER})(ms|[smhd])"
-_UNIT_NAMES = {
-    name: names[0]
-    for names in (
-        ("ms", "millisecond", "milliseconds"),
-        ("s", "sec", "secs", "second", "seconds"),
-        ("m", "min", "mins", "minute", "minutes"),
-        ("h", "hr", "hrs", "hour", "hours"),
-        ("d", "day", "days"),
-    )
-    for name in names
-}
-_ISO_TIME = re.compile(
-    r"(?P<local>[0-9]{4}-[0-9]{2}-[0-9]{2}[T ][0-9]{2}:[0-9]{2}(?::[0-9]{2}(?:[.,][0-9]{1,9})?)?)"
-    r" ?(?P<zone>(?![AP]M)[A-Z+-][A-Z0-9:/_+-]{0,40}|)"
+_UNIT_WORD = re.compile(r"(?:(m)illi(s)econd|(s)ec(?:ond)?|(m)in(?:ute)?|(h)(?:ou)?r|(d)ay)s?\b")
+_CLOCKS = ("%H:%M:%S", "%H:%M:%S.%f", "%H:%M", "%I:%M:%S %p", "%I:%M %p")
+_LAYOUTS = (
+    *("%Y-%m-%dT{}%z", "%Y-%m-%dT{} %z", "%Y-%m-%d {}%z", "%Y-%m-%d {} %z"),  # RFC 3339 and PostgreSQL
+    *("%a %b %d {} %z %Y", "%a %d %b {} %z %Y", "%a %d %b %Y {} %z", "%a, %d %b %Y {} %z"),  # `date` and `date -R`
+    "%a %b %d {} %Y %z",  # `git log`
+    *("%Y-%m-%dT{}", "%Y-%m-%d {}", "%a %b %d {} %Y"),  # refused, but with their cause
 )
-_DATE_LAYOUTS = ("%a %b %d {} %Y", "%a %d %b {} %Y", "%a %d %b %Y {}")  # of `date` in English locales, and `date -R`
-_CLOCK_LAYOUTS = ("%H:%M:%S", "%H:%M", "%I:%M:%S %p", "%I:%M %p")
-_EXPECTED_TIME = 'expected a time such as 2026-03-01T14:05:00Z, "2026-03-01 15:05 +0100" or "20m ago"'
+_TIME = click.DateTime([layout.format(clock) for layout, clock in product(_LAYOUTS, _CLOCKS)])
 
 
 def _seconds(text: str) -> Fraction:
@@ -66,52 +59,34 @@ def parse_ttl(text: str) -> float:
 
 def parse_time(text: str, now: datetime | None = None) -> datetime:
     """A time in UTC, from a date and time with a zone, or from a duration before `now` such as "20 minutes ago"."""
-    words = text.split()
-    if not text.isascii():
-        raise ValueError(_EXPECTED_TIME)
-    if words[-1:] == ["ago"]:
-        time = (now or datetime.now(UTC)) - _age(" ".join(words[:-1]))
-        if time < EPOCH:
-            raise ValueError("the time must be in the years 1970 to 9999")
-        return time.astimezone(UTC)
-    if found := _ISO_TIME.fullmatch(" ".join(words).upper()):
-        local, zone = found["local"].replace(",", "."), found["zone"]
-    else:
-        local, zone = _split_date_output(words)
-    return parse_rfc_3339(local + _offset(zone))
+    text = text.strip()
+    time = (now or datetime.now(UTC)) - _age(text.removesuffix("ago")) if text.endswith(" ago") else _date(text.upper())
+    if time.tzinfo is None:
+        raise ValueError("the time has no zone: add Z for UTC, or an offset such as +01:00")
+    if not EPOCH <= time <= from_ms(TIME_MS_MAX):
+        raise ValueError("the time must be in the years 1970 to 9999")
+    return time.astimezone(UTC)
 
 
 def _age(text: str) -> timedelta:
-    part = rf"({_NUMBER}) ?([a-z]+)"
-    parts = re.findall(part, text) if re.fullmatch(rf"{part}(?:,? ?(?:(?<= )and )?{part}){{0,4}}", text) else []
-    if not parts or any(unit not in _UNIT_NAMES for _, unit in parts):  # "20 ago" could mean any unit
+    duration = re.sub(r"(?<=[a-z]),? +(?:and )?|(?<=[0-9]) (?=[a-z])", "", _UNIT_WORD.sub(r"\1\2\3\4\5\6", text))
+    if not re.fullmatch(rf"(?:{_PART})+", duration):  # "20 ago" could mean any unit
         raise ValueError('expected a duration with a unit of up to days, such as "20m ago" or "1 hour 30 minutes ago"')
-    return timedelta(seconds=float(_seconds("".join(number + _UNIT_NAMES[unit] for number, unit in parts))))
+    return timedelta(seconds=float(_seconds(duration)))
 
 
-def _split_date_output(words: list[str]) -> tuple[str, str]:
-    """The local time in ISO format, and the zone or "". The zone is one of the last two words, beside the year."""
-    zone = next((word for word in words[-2:] if not word[0].isdigit() and word.upper() not in ("AM", "PM")), "")
-    rest = " ".join(word.removesuffix(",") for word in words if word != zone)
-    for layout, clock in product(_DATE_LAYOUTS, _CLOCK_LAYOUTS):
-        try:
-            local = datetime.strptime(rest, layout.format(clock))
-        except ValueError:
-            continue
-        if rest[:3].title() != f"{local:%a}":
-            raise ValueError(f"the weekday does not match the date: {local:%Y-%m-%d} is a {local:%A}")
-        return local.isoformat(), zone.upper()
-    raise ValueError(_EXPECTED_TIME)
-
-
-def _offset(zone: str) -> str:
-    """The zone as RFC 3339 writes it, or "" if there is none."""
-    if zone in ("Z", "UTC", "GMT"):
-        return "Z"
-    if found := re.fullmatch(r"([+-][0-9]{2})(?::?([0-5][0-9]))?", zone):
-        return f"{found[1]}:{found[2] or '00'}"
-    if zone[:1].isalpha():  # CST and IST each name several zones, and POSIX reverses the sign of UTC+1
-        raise ValueError(f"the zone {zone} may be ambiguous: use UTC, or an offset such as +01:00, as `date -R` prints")
-    if zone:
-        raise ValueError("expected a time with an offset such as +01, +0100 or +01:00")
-    return ""
+def _date(text: str) -> datetime:
+    """Only fixed layouts: a lenient parser guesses at 01/02/2026 and CST, and reverses the sign of UTC+1."""
+    text = re.sub(r"UTC|GMT", "Z", text)
+    text = re.sub(r"(:[^+-]*[+-][0-9]{2})(?![0-9:])", r"\g<1>00", text)  # %z needs the minutes
+    text = re.sub(r"[.,]([0-9]{1,6})[0-9]*", r".\1", text)  # %f ends at microseconds
+    try:
+        time: datetime = _TIME(text)
+    except click.BadParameter:
+        raise ValueError(
+            'expected a time such as 2026-03-01T14:05:00Z, "2026-03-01 15:05 +0100" or "20m ago". '
+            "The date must exist, and the zone be UTC or an offset, because other names can be ambiguous"
+        ) from None
+    if text[:3].isalpha() and text[:3].title() != f"{time:%a}":
+        raise ValueError(f"the weekday does not match the date: {time:%Y-%m-%d} is a {time:%A}")
+    return time

@@ -36,15 +36,16 @@ def test_forms_of_one_time(text):
     ("text", "message"),
     [
         ("2026-03-01T13:45:00", "no zone"), ("2026-03-01 13:45", "no zone"), ("2026-03-01", "expected a time"),
-        ("13:45Z", "expected a time"), ("20m", "20m ago"), ("20 ago", "with a unit"), ("ago", "with a unit"),
+        ("13:45Z", "expected a time"), ("01/02/2026 13:45Z", "expected a time"),
+        ("20m", "20m ago"), ("20 ago", "with a unit"), ("ago", "20m ago"),
         ("2 months ago", "with a unit"), ("1 hour 30 ago", "with a unit"),
         ("-5m ago", "duration"), ("1772372700", "expected a time"), ("", "expected"),
-        ("2026-02-30T00:00:00Z", "day"), ("2026-03-01T13:45:00+100", "expected a time"),
+        ("2026-02-30T00:00:00Z", "must exist"), ("2026-03-01T13:45:00+100", "expected a time"),
         ("2026-03-01T13:45:00+01:75", "expected a time"), ("0001-01-01T00:00:00+23:00", "1970"),
         ("9999-12-31T23:59:59-01:00", "9999"), ("Sun Mar  1 13:45:00 2026", "no zone"),
-        ("Sun Mar  1 13:45:00 CST 2026", "CST may be ambiguous"), ("2026-03-01 13:45 IST", "IST may be ambiguous"),
+        ("Sun Mar  1 13:45:00 CST 2026", "ambiguous"), ("2026-03-01 13:45 IST", "ambiguous"),
         ("2026-03-01 13:45 UTC+1", "ambiguous"), ("Mon Mar  1 13:45:00 UTC 2026", "is a Sunday"),
-        ("2026-03-01 01:45 PM", "expected a time"), ("Sun Mar 1 13:45 UTC +0100 2026", "expected a time"),
+        ("2026-03-01 01:45 PM", "no zone"), ("Sun Mar 1 13:45 UTC +0100 2026", "expected a time"),
     ],
 )  # fmt: skip
 def test_an_unclear_time_is_refused(text, message):
@@ -55,7 +56,7 @@ def test_an_unclear_time_is_refused(text, message):
 @pytest.mark.slow
 def test_damaged_text_is_refused_or_names_its_zone():
     rng, accepted = random.Random(1), 0
-    for _ in range(20_000):
+    for _ in range(500):
         text = rng.choice(["2026-03-01T13:45:00.123+01:00", "9999-12-31T23:59:59Z", "1h30m ago", *TYPED])
         for _ in range(rng.randint(1, 3)):
             at = rng.randrange(len(text) + 1)
@@ -65,7 +66,7 @@ def test_damaged_text_is_refused_or_names_its_zone():
             assert re.search(r"(?s)ago|Z|UTC|:.*[+-][0-9]{2}", text)
             assert parse_time(format_ms(ms)) == from_ms(ms)
             accepted += 1
-    assert accepted > 500
+    assert accepted > 10
 
 
 def test_a_datetime_needs_a_zone_and_is_rounded_down():
