@@ -28,17 +28,11 @@ from kvstore.backup.store import (
     is_listed,
     not_found,
 )
+from kvstore.base.decoding import COMPRESSORS, file_type
 
 MANIFEST = "manifest.json"
 PIECE = re.compile(r"piece-([0-9]{6})(-[0-9a-f]{16})?\.kvb")  # in a bucket, with the id of the run that wrote it
 SNAPSHOTS = "snapshots.json"  # the tokens of an unfinished backup
-_COMPRESSORS = {
-    b"\x1f\x8b": "gzip",
-    b"BZh": "bzip2",
-    b"\xfd7zXZ\0": "xz",
-    b"\x28\xb5\x2f\xfd": "zstd",
-    b"\x04\x22\x4d\x18": "lz4",
-}
 
 
 def open_backup(path: Path, keys: Keys | None = None) -> Store:
@@ -88,9 +82,8 @@ class TarStore:
         found: dict[str, tuple[int, int]] = {}
         with disk_errors(self.path, reading=True), self.path.open("rb") as file:
             end, head = os.fstat(file.fileno()).st_size, file.peek(tarfile.BLOCKSIZE)
-            for magic, program in _COMPRESSORS.items():
-                if head.startswith(magic):  # its files could not be read out of order
-                    raise StoreError(f"{self.path} is compressed: unpack it with {program} -d first")
+            if program := COMPRESSORS.get(file_type(head)):  # its files could not be read out of order
+                raise StoreError(f"{self.path} is compressed: unpack it with {program} -d first")
             while (member := self._header(file)) is not None:
                 if member.isdir() and member.name == "." and not found:  # from `tar -C BACKUP .`
                     continue

@@ -1,7 +1,6 @@
 """Turns input files into text: decompression, character encodings and line ends.
 
-Invariant: an encoding is never guessed from letter frequencies. It is given, marked by a byte order mark (BOM), evident
-           from the zero bytes of UTF-16 and UTF-32, or UTF-8.
+Invariant: an encoding is never guessed from letter frequencies. It is given, or one of the three that JSON allows.
 Invariant: undecodable bytes become UNDECODABLE, which has no UTF-8 form and therefore cannot be stored by accident.
 """
 
@@ -10,35 +9,31 @@ from __future__ import annotations
 import codecs
 import importlib
 import io
-import re
+import json
 from collections import deque
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
+from kvstore.base.decoding import COMPRESSORS, HEAD_BYTES, file_type
 from kvstore.base.decoding import decode_text as decode_text
 from kvstore.base.limits import KIB, MIB
 
-BOM = "\ufeff"
 UNDECODABLE = "\udcff"
 RECORD_CHARS_MAX = 19 * MIB  # a value of 3 MiB takes 18 MiB when every byte is escaped
 _SIGNATURE_BYTES = 20  # reaches the magic number of etcd's database; less than the shortest JSON record
 _ERROR_HANDLER = "kvstore.undecodable"
-_ENCODINGS = (
-    (rb"\xff\xfe\0\0|[^\0]\0\0\0", "utf-32-le"),
-    (rb"\0\0\xfe\xff|\0\0\0[^\0]", "utf-32-be"),
-    (rb"\xff\xfe|[^\0]\0[^\0]\0", "utf-16-le"),
-    (rb"\xfe\xff|\0[^\0]\0[^\0]", "utf-16-be"),
-)
-_DECOMPRESSORS = ((rb"\x1f\x8b", "gzip"), (rb"BZh[1-9](1AY&|\x17rE8)", "bz2"), (rb"\xfd7zXZ\0", "lzma"))
-_UNSUPPORTED = (
-    (rb"PK\x03\x04", "this is a ZIP archive or a spreadsheet; unpack it, or save it as CSV"),
-    (rb"\xd0\xcf\x11\xe0", "this is an Excel or other Office file; save it as CSV"),
-    (rb"\x28\xb5\x2f\xfd", "this is Zstandard data; use zstd -dc FILE | kvctl import -"),
-    (rb"\x04\x22\x4d\x18", "this is LZ4 data; use lz4 -dc FILE | kvctl import -"),
-    (rb"piece-0", "this is a backup; use kvctl restore"),
-    (rb"meta\.json\0", "this is a Consul snapshot; restore it in Consul, and use consul kv export | kvctl import -"),
-)
+_DECOMPRESSORS = {"gz": "gzip", "bz2": "bz2", "xz": "lzma"}  # the module for each type
+_OTHER_TYPES = {
+    "zip": "this is a ZIP archive or a spreadsheet; unpack it, or save it as CSV",
+    "xls": "this is an Excel file; save it as CSV",
+    "zst": "this is Zstandard data; use zstd -dc FILE | kvctl import -",
+    "lz4": "this is LZ4 data; use lz4 -dc FILE | kvctl import -",
+}
+_OTHER_TARS = {  # by their first member
+    b"piece-0": "this is a backup; use kvctl restore",
+    b"meta.json\0": "this is a Consul snapshot; restore it in Consul, and use consul kv export | kvctl import -",
+}
 
 
 class UnreadableInput(ValueError):
@@ -57,14 +52,6 @@ def _mark_undecodable(error: UnicodeError) -> tuple[str, int]:
 codecs.register_error(_ERROR_HANDLER, _mark_undecodable)
 
 
-def _match(signatures: tuple[tuple[bytes, str], ...], data: bytes) -> str | None:
-    return next((result for pattern, result in signatures if re.match(pattern, data)), None)
-
-
-def detect_encoding(data: bytes) -> str:
-    return _match(_ENCODINGS, data) or "utf-8"
-
-
 def read_bounded(path: Path, limit: int) -> bytes:
     """Raises OSError, or ValueError if the file is larger than `limit`."""
     with path.open("rb") as file:
@@ -79,7 +66,8 @@ class _Peeked(io.RawIOBase):
 
     def __init__(self, source: io.BufferedIOBase) -> None:
         self._source = source
-        self.head = source.read(_SIGNATURE_BYTES)
+        self.head = source.read1(HEAD_BYTES)
+        self.head += source.read(max(0, _SIGNATURE_BYTES - len(self.head)))
         self.position = 0
 
     def readable(self) -> bool:
@@ -123,7 +111,7 @@ class TextInput:
     def head(self) -> bytes:
         """The first decompressed bytes, which stay unread. Empty after an error, which the next read raises."""
         try:
-            return self._decompressed().head
+            return self._decompressed().head[:_SIGNATURE_BYTES]
         except Exception as error:
             self._failure = self._unreadable(error)
             return b""
@@ -159,16 +147,17 @@ class TextInput:
             raise self._failure
         if self._stream is None:
             stream = self._raw = _Peeked(self._source)
-            if compression := _match(_DECOMPRESSORS, stream.head):
-                module = importlib.import_module(compression)  # Python can be built without bz2 and lzma
-                self.compression = compression
+            if (kind := file_type(stream.head)) in _DECOMPRESSORS:
+                module = importlib.import_module(_DECOMPRESSORS[kind])  # Python can be built without bz2 and lzma
+                self.compression = COMPRESSORS[kind]
                 stream = _Peeked(module.open(io.BufferedReader(stream)))
             self._stream = stream
         return self._stream
 
     def _open(self) -> io.TextIOWrapper[Any]:
         stream = self._decompressed()
-        if refusal := _match(_UNSUPPORTED, stream.head):
+        tar = next((refusal for name, refusal in _OTHER_TARS.items() if stream.head.startswith(name)), None)
+        if refusal := _OTHER_TYPES.get(file_type(stream.head), tar):
             raise UnreadableInput(1, refusal)
-        encoding = self._encoding or detect_encoding(stream.head)
+        encoding = self._encoding or json.detect_encoding(stream.head)
         return io.TextIOWrapper(io.BufferedReader(stream, 64 * KIB), encoding, _ERROR_HANDLER, newline="")

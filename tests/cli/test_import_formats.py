@@ -109,6 +109,7 @@ def test_lossy_dumps_warn(capsys: pytest.CaptureFixture[str]) -> None:
 
 def test_csv_layouts() -> None:
     assert read(b"a;1\n", no_header=True) == read(b"a:1\n", no_header=True, delimiter=":") == [(b"a", b"1")]
+    assert read(b"BMW,1\n", no_header=True) == [(b"BMW", b"1")]  # begins like a bitmap
     assert read(b"id, value_base64, key\n1, /w==, a\n") == [(b"a", b"\xff")]
     data = b'key,value\na,"1\r\n2"\nb,3\n'
     assert read(data) == [(b"a", b"1\r\n2"), (b"b", b"3")]
@@ -133,6 +134,8 @@ def test_csv_layouts() -> None:
         (gzip.compress(GOOD * 3, mtime=0)[:-4], "4: the gzip data is truncated"),
         (b"```json\n" + GOOD, "1: .*Markdown"),
         (b"PK\x03\x04", "1: .*ZIP"),
+        (b"\x28\xb5\x2f\xfd", "1: .*zstd -dc"),
+        (b"\xd0\xcf\x11\xe0\xa1\xb1\x1a\xe1".ljust(512, b"\0") + b"\x09\x08\x10\0\0\x06\x05\0" * 2, "1: .*Excel"),
         (gzip.compress(b"meta.json".ljust(512, b"\0")), "1: this is a Consul snapshot"),
     ],
     ids=lambda value: value if isinstance(value, str) else "",

@@ -10,6 +10,7 @@ from __future__ import annotations
 
 import asyncio
 import codecs
+import json
 from collections.abc import Awaitable, Callable
 from contextvars import ContextVar
 from typing import Any, TypeVar
@@ -19,6 +20,7 @@ from aiohttp import web
 
 from kvstore.api.http.identity import recheck
 from kvstore.api.http.problems import problem
+from kvstore.base.decoding import COMPRESSORS, file_type
 from kvstore.base.errors import CODES, Code, Invalid, ShareExceeded, TooLarge
 from kvstore.base.limits import COST_BYTES, KIB
 from kvstore.base.long_work import Slices, Steps
@@ -56,13 +58,14 @@ def decode_body(decode: Callable[[bytes], _T], data: bytes, what: str) -> _T:
     except UnicodeError:
         raise Invalid(f"malformed {what}: it contains text that is not UTF-8") from None
     except msgspec.DecodeError as error:
-        cause = "it is gzip-compressed; send it uncompressed" if data.startswith(b"\x1f\x8b") else str(error)[:300]
+        program = COMPRESSORS.get(file_type(data))
+        cause = f"it is {program}-compressed; send it uncompressed" if program else str(error)[:300]
         raise Invalid(f"malformed {what}: {cause}") from None
 
 
 def decode_json(decode: Callable[[bytes], _T], data: bytes, what: str) -> _T:
     """Like `decode_body`, for JSON that an editor may have saved with a byte order mark."""
-    if data.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE)) or 0 in data[:2]:
+    if not json.detect_encoding(data).startswith("utf-8"):
         raise Invalid(f"malformed {what}: it looks like UTF-16 or UTF-32; send JSON as UTF-8")
     return decode_body(decode, data.removeprefix(codecs.BOM_UTF8), what)
 

@@ -11,7 +11,7 @@ import msgspec
 
 from kvstore import operations as ops
 from kvstore.api.rest.txn_document import JSON_DOCUMENT, done_document, txn_of
-from kvstore.base.decoding import decode_text
+from kvstore.base.decoding import COMPRESSORS, decode_text, file_type
 from kvstore.base.errors import Invalid, TooLarge
 from kvstore.base.limits import KIB, REQUEST_BYTES_MAX, Limits
 from kvstore.base.long_work import finish
@@ -64,8 +64,8 @@ def parse_txn(data: bytes) -> ops.Txn:
     """Raises only Invalid or TooLarge."""
     if len(data) > REQUEST_BYTES_MAX:
         raise TooLarge(f"the transaction has more than {REQUEST_BYTES_MAX} bytes")
-    if data.startswith(b"\x1f\x8b"):
-        raise Invalid("the transaction is gzip-compressed; use gzip -dc FILE | kvctl txn")
+    if program := COMPRESSORS.get(file_type(data)):
+        raise Invalid(f"the transaction is {program}-compressed; use {program} -dc FILE | kvctl txn")
     try:
         text = decode_text(data)
         if not text.strip():

@@ -11,8 +11,9 @@ import re
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass
 
+from kvstore.base.decoding import BOM
 from kvstore.cli.records import BadLine
-from kvstore.cli.text_input import BOM, RECORD_CHARS_MAX, TextInput, UnreadableInput
+from kvstore.cli.text_input import RECORD_CHARS_MAX, TextInput, UnreadableInput
 
 _DELIMITERS = ",;\t|"
 _FIELDS = ("key", "value", "key_base64", "value_base64")

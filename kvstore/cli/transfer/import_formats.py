@@ -13,8 +13,9 @@ from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 from typing import Any, NamedTuple
 
+from kvstore.base.decoding import BOM
 from kvstore.cli.records import EXPORT_FAILED, BadLine, decode_fields, decode_line, from_base64, parse_line, ttl_ms_of
-from kvstore.cli.text_input import BOM, RECORD_CHARS_MAX, TextInput, UnreadableInput
+from kvstore.cli.text_input import RECORD_CHARS_MAX, TextInput, UnreadableInput
 from kvstore.cli.transfer import csv_input
 from kvstore.cli.transfer.json_stream import ARRAY, ETCD_LIST, JsonStream
 
