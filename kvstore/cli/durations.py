@@ -59,8 +59,11 @@ def parse_ttl(text: str) -> float:
 
 def parse_time(text: str, now: datetime | None = None) -> datetime:
     """A time in UTC, from a date and time with a zone, or from a duration before `now` such as "20 minutes ago"."""
-    text = text.strip()
-    time = (now or datetime.now(UTC)) - _age(text.removesuffix("ago")) if text.endswith(" ago") else _date(text.upper())
+    text = " ".join(text.split()).encode("ascii", "replace").decode()  # strptime reads the digits of any script
+    if text.endswith(" ago"):
+        time = (now or datetime.now(UTC)) - _age(text.removesuffix(" ago"))
+    else:
+        time = _date(text.upper())
     if time.tzinfo is None:
         raise ValueError("the time has no zone: add Z for UTC, or an offset such as +01:00")
     if not EPOCH <= time <= from_ms(TIME_MS_MAX):
@@ -69,7 +72,7 @@ def parse_time(text: str, now: datetime | None = None) -> datetime:
 
 
 def _age(text: str) -> timedelta:
-    duration = re.sub(r"(?<=[a-z]),? +(?:and )?|(?<=[0-9]) (?=[a-z])", "", _UNIT_WORD.sub(r"\1\2\3\4\5\6", text))
+    duration = re.sub(r"(?<=[a-z]),? ?(?:and )?(?=[0-9])|(?<=[0-9]) (?=[a-z])", "", _UNIT_WORD.sub(r"\1\2\3\4\5\6", text))
     if not re.fullmatch(rf"(?:{_PART})+", duration):  # "20 ago" could mean any unit
         raise ValueError('expected a duration with a unit of up to days, such as "20m ago" or "1 hour 30 minutes ago"')
     return timedelta(seconds=float(_seconds(duration)))
