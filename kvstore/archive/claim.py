@@ -69,14 +69,12 @@ class Claim:
         """Raises AlreadyExists."""
         newest, archive = self.manifest, self._archive
         before = newest or self._closed
-        if before is not None and fields["format"] >= cuts.LINEAGE_FORMAT:
+        if before is not None:
             earlier = [one for one in before.clusters if one != fields["cluster"]]
             fields = {**fields, "earlier": tuple(earlier[-EARLIER_MAX:])}
         if newest is not None and newest.successor:  # a rival has just closed it
-            fields = {**fields, "format": max(newest.format, fields["format"]), "successor": newest.successor}
+            fields = {**fields, "successor": newest.successor}
         fields = {"replaced": before.replaced if before else {}, **fields}
-        if fields["replaced"] or fields.get("released"):
-            fields["format"] = cuts.SITES_FORMAT
         stays = self.guest and newest is not None and newest.cluster == fields["cluster"]
         own_id = self._id or f"{time_ms:015}-{self._random}"
         manifest = cuts.sealed(
@@ -120,7 +118,7 @@ class Claim:
         assert self.manifest is not None
         own = ("checksum", "archive", "time_ms", "number", "previous", "follower", "unseen_from_ms")
         fields = {name: value for name, value in asdict(self.manifest).items() if name not in own}
-        return self.append(time_ms, fields | {"format": max(self.manifest.format, cuts.LINEAGE_FORMAT), **changes})
+        return self.append(time_ms, fields | {"format": cuts.NEWEST_FORMAT, **changes})
 
     def _next_number(self) -> int:
         """Skips damaged manifests only. An intact one is a rival's, which the next write must collide with."""

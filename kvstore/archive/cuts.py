@@ -32,8 +32,6 @@ from kvstore.base.shards import keyspace_range
 
 FORMAT = 1
 LINEAGE_FORMAT = 2  # adds `unseen_from_ms`, and to a ClusterManifest `earlier`, `keyspaces`, `pause` and `successor`
-ETCD_LIMITS_FORMAT = 3
-SITES_FORMAT = 4
 NEWEST_FORMAT = 4  # of new manifests. 3 added max_txn_ops and max_request_bytes, and 4 `replaced` and `released`
 HISTORIES = "histories/"
 CLUSTER = "cluster"  # the series of credentials, limits and settings

@@ -178,7 +178,3 @@ class PolicyDocument(_Document, frozen=True):
         for names in ([one.name for one in self.credentials], [one.keyspace for one in self.tenants]):
             if len(set(names)) < len(names):
                 raise ValueError("a credential or tenant is listed twice")
-
-    @property
-    def has_etcd_limits(self) -> bool:
-        return any(one.has_etcd_limits for one in self.tenants)
