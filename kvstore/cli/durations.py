@@ -72,7 +72,8 @@ def parse_time(text: str, now: datetime | None = None) -> datetime:
 
 
 def _age(text: str) -> timedelta:
-    duration = re.sub(r"(?<=[a-z]),? ?(?:and )?(?=[0-9])|(?<=[0-9]) (?=[a-z])", "", _UNIT_WORD.sub(r"\1\2\3\4\5\6", text))
+    short = _UNIT_WORD.sub(r"\1\2\3\4\5\6", text)
+    duration = re.sub(r"(?<=[a-z]),? ?(?:and )?(?=[0-9])|(?<=[0-9]) (?=[a-z])", "", short)
     if not re.fullmatch(rf"(?:{_PART})+", duration):  # "20 ago" could mean any unit
         raise ValueError('expected a duration with a unit of up to days, such as "20m ago" or "1 hour 30 minutes ago"')
     return timedelta(seconds=float(_seconds(duration)))
