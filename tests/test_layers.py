@@ -164,7 +164,8 @@ def test_scheduling_is_pure() -> None:
         ("jepsen/checker", r"kvstore|raft|jepsen\.(?!checker)"),
         ("jepsen", "tests"),
         ("benchmarks", "tests"),
-        ("kvstore/recipes", r"raft|kvstore(?!\.client$|\.recipes)"),  # only the client's public names
+        # Only the client's public names, and the retry loop, which knows nothing of the store.
+        ("kvstore/recipes", r"raft|kvstore(?!\.client$|\.recipes|\.base\.retries$)"),
         ("kvstore/workflows", r"raft|kvstore(?!\.client$|\.recipes|\.workflows|\.runs)"),
         *[(f"kvstore/{name}", "click|rich") for name in ("supervisor", "remote", "restore", "rewind")],
         ("kvstore/api/http", r"kvstore\.api(?!\.http\b)"),  # it lies below the front ends
