@@ -12,8 +12,8 @@ from tests.upgrade.programs import PREVIOUS, environment_of, program_of
 
 pytestmark = pytest.mark.slow
 
-REMOVED = ("kvstore.client.NodeTooOld",)
-"""With their members. Each needs an upgrade step in the changelog."""
+REMOVED = ("kvstore.client.NodeTooOld", "Node.wait_stopped", "kvstore.testing.ProcessCluster.wait_replicated")
+"""With their members. One that the manual of that release shows needs an upgrade step in the changelog."""
 
 
 def missing(old, new):

@@ -12,6 +12,7 @@ from kvstore import __version__
 from kvstore.testing.checked_load import Load
 from kvstore.testing.polling import until
 from kvstore.testing.secure import secure_flags
+from tests.crash.leaders import wait_replicated
 from tests.etcd.clients import GrpcClient
 from tests.upgrade import contents, workload
 from tests.upgrade.clusters import (
@@ -71,7 +72,7 @@ async def test_three_nodes_roll_under_load_with_a_rollback(tmp_path, secured):
         await settled(cluster, PREVIOUS)
         await cluster.keep_leaders()
         for key in SPLITS:
-            await kvctl(cluster, old, "split", key)
+            await kvctl(cluster, old, "shards", "split", "--at", key)
         async with AsyncExitStack() as running:
             await running.enter_async_context(application(cluster))
             if secured:
@@ -111,7 +112,7 @@ async def test_a_new_node_joins_and_the_previous_release_is_refused_once_the_ver
         await contents.change(kv, 0)
         await cluster.joining("n3").start()
         await cluster.wait_ready("n3")
-        await cluster.wait_replicated("n1", "n2", "n3")
+        await wait_replicated(cluster, "n1", "n2", "n3")
         for name in ("n1", "n2"):
             await replace_program(cluster, name, {})
         await until(lambda: risen(cluster))
