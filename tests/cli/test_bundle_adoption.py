@@ -98,7 +98,10 @@ def test_a_lost_bundle_is_rebuilt_except_for_what_no_host_has(options, members):
 )
 def test_a_missing_protection_starts_by_accepting(settings, contents, modes):
     by_hand(settings, **contents)
-    assert "runs without" in bundle(ADOPT).stderr
+    consent = "--endpoints http://10.0.0.1:7001" if "token" in contents else ""
+    if consent:
+        assert consent in bundle(ADOPT, exit_code=2).stderr
+    assert "runs without" in bundle(f"{ADOPT} {consent}").stderr
     assert tomllib.loads(Path("c/settings.toml").read_text()).keys() == {*modes, "host"}
     assert {settings_of("n2")[mode] for mode in modes} == {"accept"}
     config = HostFolder.read(Path("c/n2")).settings.config
@@ -163,7 +166,7 @@ def test_only_a_member_that_is_down_may_lack_a_copy(members):
 def test_a_refusal_writes_nothing(name, text, message):
     by_hand_with_tls()
     Path("old", name).unlink() if text is None else Path("old", name).write_text(text)
-    assert message in bundle(ADOPT, 2).stderr
+    assert message in bundle(f"{ADOPT} --endpoints http://10.0.0.1:7001", 2).stderr
     assert not Path("c").exists()
 
 

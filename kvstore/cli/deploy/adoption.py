@@ -19,6 +19,7 @@ from msgspec.structs import replace
 
 from kvstore.base import documents
 from kvstore.base.config import Phase
+from kvstore.base.loopback import is_loopback_address
 from kvstore.cli.deploy import node_settings
 from kvstore.cli.deploy.contents import Files
 from kvstore.cli.deploy.description import (
@@ -49,12 +50,12 @@ class Adoption:
     warnings: list[str]
 
 
-async def adopt(copies: Sequence[HostCopy], *, seconds: float) -> Adoption:
+async def adopt(copies: Sequence[HostCopy], *, seconds: float, allow_http: bool) -> Adoption:
     """Raises ValueError, OSError, or CommandFailed if the cluster refuses or does not answer."""
     copies = sorted(copies, key=lambda copy: (copy.archive is not None, copy.host.name))  # the order of installation
     bundle = _describe(copies)
     files = _files(bundle, copies)
-    async with _rest(copies, seconds) as rest:
+    async with _rest(copies, seconds, allow_http=allow_http) as rest:
         members = await rest.get("/v1/members", list[documents.Member])
         role = (await rest.routes()).get("role")
     if role == "standby" and bundle.archive:  # by hand, only the unit says so
@@ -142,11 +143,17 @@ def _lacking(copy: HostCopy) -> list[str]:
     return [mode for mode, is_present in zip(PROTECTIONS, present, strict=True) if not is_present]
 
 
-def _rest(copies: Sequence[HostCopy], seconds: float) -> Rest:
+def _rest(copies: Sequence[HostCopy], seconds: float, *, allow_http: bool) -> Rest:
     configs = [copy.settings.config for copy in copies]
     ca_file = configs[0].tls_ca if all(config.tls_ca for config in configs) else None
     token = next((config.root_tokens[0] for config in configs if config.root_tokens), "")
-    endpoints = tuple(f"{'https' if ca_file else 'http'}://{copy.host.at(copy.host.port)}" for copy in copies)
+    addresses = [copy.host.at(copy.host.port) for copy in copies]
+    if not (ca_file or allow_http) and token and not all(map(is_loopback_address, addresses)):
+        raise ValueError(
+            "the cluster has no TLS, so its root token would be sent unencrypted. "
+            f"To allow that, add --endpoints http://{addresses[0]}"
+        )
+    endpoints = tuple(f"{'https' if ca_file else 'http'}://{address}" for address in addresses)
     return Rest(endpoints, timeout=seconds, credentials=Credentials(endpoints, token=token, ca_file=ca_file))
 
 

@@ -80,8 +80,9 @@ async def bundle(
     """
     if copies and not adopting:
         raise click.UsageError(f"unexpected argument {visible(str(copies[0]))}: only --adopt takes more than DIR")
+    seconds, allow_http = target.timeout or OPERATION_SECONDS, target.addresses[0].startswith("http://")
     try:
-        adopted = await adopt(_read_copies(copies), seconds=target.timeout or OPERATION_SECONDS) if adopting else None
+        adopted = await adopt(_read_copies(copies), seconds=seconds, allow_http=allow_http) if adopting else None
         stored = BundleDirectory(directory, adopted.files if adopted else None)
         before = adopted.bundle if adopted else stored.current
         described = _describe(before, **options)
