@@ -35,7 +35,7 @@ from kvstore.cli.deploy.description import (
     HostRecord,
 )
 from kvstore.cli.deploy.systemd import UNITS, InstallFailed
-from kvstore.cli.server.secret_file import read_secrets, with_bom_variants
+from kvstore.cli.server.secret_file import read_secrets
 from kvstore.cli.server.settings import ServeSettings, read_file, resolve
 from kvstore.cli.text_input import read_bounded
 from kvstore.storage.small_files import replace_file
@@ -61,7 +61,7 @@ def trust_in(folder: Path) -> Trust:
     chain, bundle = (
         x509.load_pem_x509_certificates(read_bounded(folder / name, MIB)) for name in ("node.crt", "ca.crt")
     )
-    return trust_of(chain, bundle).with_secrets(with_bom_variants(read_secrets(folder / "secret")))
+    return trust_of(chain, bundle).with_secrets(read_secrets(folder / "secret"))
 
 
 def installed_record() -> HostRecord | None:
