@@ -213,7 +213,7 @@ class Reported(Struct):
     gone: tuple[tuple[int, int], ...] = ()
     version: str = ""
     snapshot_bytes_per_second: int = 0
-    keyspaces: dict[str, int] | None = None  # empty if the node knows them all
+    keyspaces: dict[str, int] = {}  # empty if the node knows them all
 
 
 class Operators(TypedDict):

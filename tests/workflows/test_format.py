@@ -59,8 +59,9 @@ GOLDEN = [
 
 @pytest.mark.parametrize(("record", "data"), GOLDEN, ids=[type(record).__name__ for record, _ in GOLDEN])
 def test_golden_records(record, data):
+    written_format = b"\x02" if type(record) is Run else b"\x01"  # a Run of format 1 is only read
     written = records.encode(record)  # the width of the map's header depends on how many fields the class has
-    assert (written[:1], msgspec.msgpack.decode(written[1:])) == (data[:1], msgspec.msgpack.decode(data[1:]))
+    assert (written[:1], msgspec.msgpack.decode(written[1:])) == (written_format, msgspec.msgpack.decode(data[1:]))
     assert records.decode(type(record), data) == record
     extended = b"\x01" + msgspec.msgpack.encode(msgspec.msgpack.decode(data[1:]) | {"later": 1})
     assert records.decode(type(record), extended) == record
