@@ -133,6 +133,14 @@ def _audience_key(principal: Principal) -> object:
     return principal.role == "admin" or tuple(principal.grants)
 
 
+def _sees_as(request: web.Request, principal: Principal) -> bool:
+    """Whether the caller's credential is still valid, and still has the same view of keys."""
+    try:
+        return _audience_key(principal_of(request)) == _audience_key(principal)
+    except KVError:
+        return False
+
+
 class EventFeed:
     """Produces events while there are subscribers."""
 
@@ -318,15 +326,21 @@ class EventsEndpoint:
     async def handle(self, request: web.Request) -> web.StreamResponse:
         query_of(request, frozenset())
         transport, principal = request.transport, principal_of(request)
-        subscriber = self.feed.subscribe(principal, lambda: None if transport is None else reset(transport))
+
+        def disconnect() -> None:
+            if transport is not None:
+                reset(transport)
+
+        subscriber = self.feed.subscribe(principal, disconnect)
         try:
             response = event_stream()
             close_on_eof(request)
-            with contextlib.suppress(ConnectionError, KVError):  # the page was closed, or its credential revoked
+            with contextlib.suppress(ConnectionError):  # the normal end: the page was closed
                 await response.prepare(request)
                 while data := await subscriber.take():
-                    if _audience_key(principal_of(request)) != _audience_key(principal):
-                        break  # the page connects again
+                    if not _sees_as(request, principal):
+                        disconnect()  # the page connects again
+                        break
                     await response.write(data)
             return response
         finally:
