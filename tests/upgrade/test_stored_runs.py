@@ -53,9 +53,8 @@ async def test_a_run_that_is_handling_its_cancellation_is_compensated(release):
     async with both_libraries(release, cancellation_program) as (kv, old, new):
         runs, batches = Workflows(kv), ("signalled", "stuck")
         for batch in batches:
-            await old("start", batch)
-            await old("work", batch)
-            await runs.cancel(f"{batch}-handled")
+            for command in ("start", "work", "cancel"):
+                await old(command, batch)
             assert await old("work", batch) == {batch: {"handled": "waiting: None"}}
         await new("signal", "signalled")
         await asyncio.sleep(CLOCK_ERROR_MS / 1000)

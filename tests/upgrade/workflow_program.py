@@ -157,6 +157,8 @@ async def perform(kv, command, batches, workflows=WORKFLOWS):
             await runs.start(one, run_id, id=run_id)
         elif command == "signal":
             await runs.signal(run_id, "go", "went")
+        elif command == "cancel":
+            await runs.cancel(run_id)
     if command == "work":
         async with Worker(kv, [*workflows, failing_child, typed_child]):
             for run_id in ids:
