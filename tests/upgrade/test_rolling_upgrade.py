@@ -118,10 +118,10 @@ async def test_a_new_node_joins_and_the_previous_release_is_refused_once_the_ver
         await until(lambda: risen(cluster))
 
         await cluster["n2"].stop()
-        for node in (cluster["n2"], cluster.joining("n4")):
-            assert f"{__version__} or later" in await refused_start(node, old)
+        assert f"{__version__} or later" in await refused_start(cluster["n2"], old)
         await replace_program(cluster, "n2", {}, kill=True)  # the refused downgrade has done no harm
         await kvctl(cluster, {}, "check")
+        assert f"{__version__} or later" in await refused_start(cluster.joining("n4"), old)
         assert await contents.stored_keys(kv) == contents.keys_after(0)
 
 
