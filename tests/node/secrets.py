@@ -6,7 +6,6 @@ from kvstore.base.clock import SystemClock
 from kvstore.base.errors import Unauthenticated
 
 SECRET = b"the-cluster-secret-0123"
-COMMENT = b"# rotated every spring"
 
 
 async def accepts(address: str, *secrets: bytes) -> bool:
