@@ -369,6 +369,7 @@ class NewerPolicy(Struct, omit_defaults=True):
 
     cluster: str | None = None
     policy: str | None = None  # base64 of msgpack
+    cluster_version: str = ""  # as the meta leader knows it
 
 
 class Required(Struct):

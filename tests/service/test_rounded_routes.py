@@ -10,6 +10,7 @@ from kvstore.base.errors import Code
 from kvstore.base.versions import ClusterVersion
 from kvstore.meta.policy import Grant
 from kvstore.operations import leases
+from kvstore.placement.service import PlacementService
 from kvstore.wire import stream
 from tests.service.secured import CREDENTIALS, ask, credential, frame, secured, token
 
@@ -104,3 +105,15 @@ async def test_leases_need_no_redirect_and_their_pages_end_at_leases():
                 assert len(page.leases) <= 4
                 assert cursor is None or leases.is_at_home(cursor)
             assert found == sorted(range(1, 76), key=leases.home_key)
+
+
+async def test_a_node_that_has_just_joined_hides_bounds_from_its_first_caller_on(monkeypatch):
+    async with secured() as api:
+        await api.set_credentials(CREDENTIALS | {"tenant": TENANT})
+        await change(api, "split", "f")
+        monkeypatch.setattr(PlacementService, "_learn", lambda self, version: None)  # its reports are unanswered
+        await (await api.cluster.add("n2")).admin.policy.refresh(10)
+        await api.get("root", "/v1/routes", node="n2")
+        async with api.stream("tenant", "n2") as socket:
+            routes = (await ask(socket, stream.GetRoutes(1))).routes
+        assert {bound for one in routes for bound in (one.start, one.end)} == {b"", b"p/"}
