@@ -10,6 +10,7 @@ from http.server import BaseHTTPRequestHandler, HTTPServer
 from typing import Any
 
 from kvstore.testing import LocalCluster
+from tests.cli.sample_documents import routes
 
 
 async def settled(cluster: LocalCluster) -> None:
@@ -29,7 +30,7 @@ def recording_server(
     `done`, if given, answers every request but a GET. Records (method, path, body).
     """
     asked: list[tuple[str, str, bytes]] = []
-    empty = {"/v1/routes": {"version": 1, "shards": [], "nodes": []}}
+    empty = {"/v1/routes": routes()}
 
     class Handler(BaseHTTPRequestHandler):
         def answer(self) -> None:

@@ -16,7 +16,7 @@ from kvstore.remote.rest import Report
 from kvstore.testing import LocalCluster
 from kvstore.testing.polling import until
 from tests.cli.conftest import Kvctl
-from tests.cli.sample_documents import member, replica, status
+from tests.cli.sample_documents import member, replica, routes, status
 from tests.node.members import QUICK, replicated
 from tests.transport.listening import listen
 
@@ -39,7 +39,7 @@ async def nodes(cluster="own", **delays):
             answers = {
                 "/healthz": {},
                 "/v1/members": [member(name=one, node_id=one, address=at) for one, at in addresses.items()],
-                "/v1/routes": {"version": 1, "shards": [], "nodes": []},
+                "/v1/routes": routes(),
                 "/v1/status": status(replica(1, role=role, leader="n3"), name=name, node_id=name, cluster_id=cluster),
             }
             return web.json_response(answers[request.path])

@@ -103,7 +103,7 @@ def test_what_blocks_a_drain_is_reported() -> None:
     progress = {
         "node": "n2", "draining": True, "ready": True, "done": True, "leaders": 0, "replicas": 3, "bytes": 1_536,
         "moving": 1, "blocked": [{"shard": 7, "reason": "no node can take its replica: n4: it is down"}],
-        "seconds_left": 61.0,
+        "seconds_left": 61.0, "unheard": [],
     }  # fmt: skip
     from kvstore.cli.admin.placement import _progress_text
 
