@@ -47,6 +47,7 @@ CHANGES_MAX = 3
 LOOK_SECONDS = 0.25
 LOOKS_PER_RESTART = 100
 CONVERGE_SECONDS_MAX = 60.0
+SETTLE_SECONDS_MAX = 5.0  # for the shards without an excuse, which may be applying an entry
 SERVE_SECONDS_MAX = 20.0
 
 
@@ -210,7 +211,8 @@ class Rollback(Fault):
     async def _excuses(self) -> str | None:
         """What the shards that have not converged lack. Raises SimulationError if one lacks nothing."""
         cluster = self.cluster
-        if why := await self._wait_while(partial(_unexcused, cluster, Floors()), WHOLE_SECONDS_MAX):
+        seconds = WHOLE_SECONDS_MAX if too_much(cluster) else SETTLE_SECONDS_MAX  # a removed replica is collected late
+        if why := await self._wait_while(partial(_unexcused, cluster, Floors()), seconds):
             raise SimulationError(f"the cluster did not converge after the rollback: {why}; {alarm(cluster)}")
         return "; ".join(f"{what}: {why}" for what, why in _excused(cluster).items()) or None
 
