@@ -16,7 +16,6 @@ from pathlib import Path
 from typing import Any
 
 from kvstore.base.decoding import COMPRESSORS, HEAD_BYTES, file_type
-from kvstore.base.decoding import decode_text as decode_text
 from kvstore.base.limits import KIB, MIB
 
 UNDECODABLE = "\udcff"

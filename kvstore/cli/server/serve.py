@@ -32,7 +32,7 @@ from kvstore.cli.server import logs
 from kvstore.cli.server.host_memory import anonymous_bytes
 from kvstore.cli.server.initial_credentials import add_credentials
 from kvstore.cli.server.root_token_file import reload_root_tokens
-from kvstore.cli.server.secret_file import read_secrets, with_bom_variants
+from kvstore.cli.server.secret_file import read_secrets
 from kvstore.cli.server.settings import SETTINGS, SUPERVISED, ServeSettings, resolve
 from kvstore.cli.target import new_event_loop
 from kvstore.system import allocator
@@ -190,7 +190,7 @@ async def run_node(settings: ServeSettings, *, supervised: bool = False) -> int:
     """Start, serve, stop. Gives the exit code; raises StartRefused. A damaged file is repaired by starting again."""
     from kvstore.node import Node
 
-    node = Node(replace(settings.config, cluster_secrets=with_bom_variants(settings.config.cluster_secrets)))
+    node = Node(settings.config)
     node.crash_guard = guard = CrashGuard()
     loop = asyncio.get_running_loop()
     stop = asyncio.Event()
@@ -316,11 +316,11 @@ def _on_hangup(node: Node, secret_file: Path | None, root_token_file: Path | Non
         if secret_file is None:
             return
         try:
-            secrets = read_secrets(secret_file, log.warning)
+            secrets = read_secrets(secret_file)
         except ValueError as error:
             log.error("cluster secret not reloaded, keeping the current one: %s", error)
             return
-        node.set_secrets(with_bom_variants(secrets))
+        node.set_secrets(secrets)
         log.info("cluster secret reloaded", extra={"file": str(secret_file), "accepted": len(secrets)})
 
     asyncio.get_running_loop().add_signal_handler(signal.SIGHUP, on_hangup)

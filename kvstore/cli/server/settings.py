@@ -18,15 +18,17 @@ from pathlib import Path
 from typing import Any
 
 from kvstore.base.config import WILDCARD_HOSTS, NodeConfig, Phase, ReadMode, split_address
+from kvstore.base.decoding import decode_text
 from kvstore.base.errors import StartRefused
 from kvstore.base.limits import MIB
 from kvstore.base.policy_document import PolicyDocument
 from kvstore.base.security import refuse_open_node
-from kvstore.cli.server.host_memory import node_budget, parse_size
+from kvstore.cli.server.host_memory import node_budget
 from kvstore.cli.server.initial_credentials import read_credentials
 from kvstore.cli.server.root_token_file import read_root_tokens
 from kvstore.cli.server.secret_file import read_secrets
-from kvstore.cli.text_input import decode_text, read_bounded
+from kvstore.cli.sizes import parse_size
+from kvstore.cli.text_input import read_bounded
 
 _PASTED = {"\xa0": "a non-breaking space", "\u201c": "curly quotes", "```": "a Markdown code fence"}
 LOG_FORMATS = ("text", "json")
@@ -362,7 +364,7 @@ def resolve(*, flags: Mapping[str, Any], variables: Mapping[str, str], config_fi
             chosen[setting.field] = setting.parse(raw)
             if setting.field == "cluster_secrets":
                 secret_file = _path(raw)
-                chosen[setting.field] = read_secrets(secret_file, warnings.append)
+                chosen[setting.field] = read_secrets(secret_file)
             elif setting.field == "root_tokens":
                 root_token_file = _path(raw)
                 chosen[setting.field] = read_root_tokens(root_token_file)
