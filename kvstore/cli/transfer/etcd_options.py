@@ -13,6 +13,7 @@ import click
 
 from kvstore.base.decoding import decode_text
 from kvstore.base.limits import KIB
+from kvstore.base.loopback import is_loopback_address
 from kvstore.cli.keys.data import KEY
 from kvstore.cli.target import parse_endpoints
 from kvstore.cli.text_input import read_bounded
@@ -43,7 +44,10 @@ class EtcdOptions:
         tls = self.etcd_ca_file or self.etcd_cert_file or self.etcd_key_file
         if tls and self.from_etcd.startswith("http://"):
             raise click.UsageError("TLS files need an https:// URL in --from-etcd")
-        return self.from_etcd if "://" in self.from_etcd else f"{'https' if tls else 'http'}://{self.from_etcd}"
+        if "://" in self.from_etcd:
+            return self.from_etcd
+        protects_password = self.etcd_user and not is_loopback_address(self.from_etcd)
+        return f"{'https' if tls or protects_password else 'http'}://{self.from_etcd}"
 
     def ssl_context(self) -> ssl.SSLContext | None:
         if self.url.startswith("http://"):
@@ -88,7 +92,7 @@ def etcd_options(function: Callable[..., Any]) -> Callable[..., Any]:
         click.option("--from-etcd", metavar="URL", callback=_endpoint, help="Copy a live etcd instead of a file."),
         click.option("--prefix", type=KEY, metavar="TEXT", help="Copy only etcd's keys with this prefix."),
         click.option("--resume", is_flag=True, help="Continue an interrupted import from etcd."),
-        click.option("--etcd-user", metavar="NAME", help="The etcd user."),
+        click.option("--etcd-user", metavar="NAME", help="The etcd user. Turns TLS on beyond loopback."),
         click.option("--etcd-password-file", type=file, help="That user's password. [KVCTL_ETCD_PASSWORD]"),
         click.option("--etcd-ca-file", type=file, help="CA certificate that verifies etcd."),
         click.option("--etcd-cert-file", type=file, help="Client certificate for etcd."),

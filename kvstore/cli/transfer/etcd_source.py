@@ -21,6 +21,7 @@ from kvstore.client.network.tcp import ClosingConnector
 from kvstore.operations.imports import LeaseId
 from kvstore.operations.leases import LEASE_TTL_MS_MAX
 from kvstore.remote.failure import CommandFailed
+from kvstore.remote.rest import describe
 
 T = TypeVar("T")
 _Counter = Annotated[int, msgspec.Meta(ge=0, le=(1 << 63) - 1)]
@@ -166,7 +167,7 @@ class EtcdSource:
         except (aiohttp.ClientError, TimeoutError, OSError) as error:
             code = "TLS_ERROR" if isinstance(error, ssl.SSLError | aiohttp.ClientSSLError) else "UNREACHABLE"
             hint = "check the URL and its scheme and, for TLS, --etcd-ca-file, --etcd-cert-file and --etcd-key-file"
-            raise CommandFailed(code, f"{where}: {str(error) or 'timed out'}", hint=hint) from None
+            raise CommandFailed(code, f"{where}: {describe(error)}", hint=hint) from None
         if response.status != 200:
             raise _failure(where, response.status, data)
         self._reached = True
