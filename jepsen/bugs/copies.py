@@ -82,7 +82,7 @@ BUGS = (
         name="lost-volumes-start-anew",
         says="Nodes that had data form a new, empty cluster when their volumes are gone.",
         seen="kvstore 0.5.0",
-        patches=(Edit("kvstore.meta.first_start:founding_obstacle", "file is None or is_absent(file)", "True"),),
+        patches=(Edit("kvstore.meta.first_start:founding_obstacle", "file is None or config.new_cluster", "True"),),
         world=Rounds(Fault.EMPTY_ALL),
         seeds_max=3,
     ),
