@@ -145,7 +145,7 @@ class NodeTls:
             ]
             logger.warning(
                 "clients with strict certificate checks, the default from Python 3.13, will refuse --tls-cert %s "
-                "under --tls-ca %s: %s. Reissue %s. Nodes, and kvctl and the Python client from 0.4, are not affected",
+                "under --tls-ca %s: %s. Reissue %s. Nodes, kvctl and the Python client are not affected",
                 self._cert,
                 self._ca,
                 error.verify_message,
