@@ -1,4 +1,4 @@
-"""Lists and removes the protections that the members remember (meta/requirements). Neither needs a quorum."""
+"""Lists and removes the protections that the members remember (node/requirements). Neither needs a quorum."""
 
 from __future__ import annotations
 

@@ -51,7 +51,7 @@ class FoundingState(msgspec.Struct, frozen=True):
     founders: Founders
     version: str = ""  # the node's before the cluster exists, then the cluster's; node/older_peers reads any release's
     obstacle: str = ""  # why the node takes no part in a new cluster
-    required: tuple[str, ...] | None = None  # protections (meta/requirements); None from 0.6
+    required: tuple[str, ...] | None = None  # protections (node/requirements); None from 0.6
 
 
 class PeerApi(Protocol):

@@ -3,13 +3,14 @@
 An empty directory looks the same at a first start and after a lost volume. This file tells them apart. Only its
 presence counts, so no power cut can corrupt it, and the nodes of a host or of a cluster may share one.
 
-Beside it, FILE.NAME has that node's id and its number of starts. A directory with fewer starts is an older copy, such
-as the one that a move to another disk leaves beneath the mount point.
+Beside it, FILE.NAME has that node's id and its number of starts. A directory with another id or fewer starts is not the
+current one: a move to another disk, or a start without the volume, leaves such files beneath the mount point.
 
 Invariant: the file is durable before the node serves, unless it cannot be written, which each start then logs.
 Invariant: unless the file is certainly absent and can be created, a node takes no part in making a new cluster without
            --new-cluster. It may still join one.
 Invariant: a start is durable in the directory before FILE.NAME counts it, and a refused start counts in neither.
+Invariant: FILE.NAME has a new id before its directory becomes a member's, so no crash makes the node refuse its own.
 """
 
 from __future__ import annotations
@@ -73,15 +74,15 @@ def founding_obstacle(config: NodeConfig) -> str:
 
 
 def refuse_older_copy(config: NodeConfig, identity: NodeIdentity) -> None:
-    """Raise StartedTooEarly if the node has started on other files since it used these. A record that is missing,
-    unreadable or another node's is no evidence."""
+    """Raise StartedTooEarly if the node has started on other files since it used these. A record that is missing or
+    unreadable is no evidence."""
     if config.first_start_file is None:
         return
     record, text = _record(config.first_start_file, identity), b""
     with contextlib.suppress(OSError):
         text = read_file(record) or b""
     found = _RECORD.fullmatch(text)
-    if found and found[1] == identity.node.encode() and int(found[2]) > identity.boots:
+    if found and (found[1] != identity.node.encode() or int(found[2]) > identity.boots):
         raise StartedTooEarly(
             f"{config.data} is an older copy: {config.name} has since started on other files. Mount its volume, or "
             f"correct --data. To continue from this copy, and lose the writes that no other node has, run `rm {record}`"
@@ -90,6 +91,13 @@ def refuse_older_copy(config: NodeConfig, identity: NodeIdentity) -> None:
 
 def _record(file: Path, identity: NodeIdentity) -> Path:
     return file.with_name(f"{file.name}.{identity.name}")
+
+
+def remember_identity(file: Path | None, identity: NodeIdentity) -> None:
+    """Call before a new directory becomes a member's. `remember_start` reports a failure."""
+    if file is not None:
+        with contextlib.suppress(OSError):
+            _write_record(file, identity)
 
 
 def remember_start(file: Path | None, identity: NodeIdentity) -> None:
@@ -102,6 +110,10 @@ def remember_start(file: Path | None, identity: NodeIdentity) -> None:
             create_private(file).close()
             for path in (file, file.parent, file.parent.parent):
                 sync_path(path)
-        replace_file(_record(file, identity), f"{identity.node} {identity.boots}\n".encode())
+        _write_record(file, identity)
     except OSError as error:
         logger.warning("can't write the first-start file; choose another place with --first-start-file: %s", error)
+
+
+def _write_record(file: Path, identity: NodeIdentity) -> None:
+    replace_file(_record(file, identity), f"{identity.node} {identity.boots}\n".encode())

@@ -21,7 +21,7 @@ from kvstore.base.ids import random_id
 from kvstore.base.security import required_by
 from kvstore.host.driver import HostDriver
 from kvstore.meta.bootstrap import Founding, founding_shards
-from kvstore.meta.first_start import founding_obstacle, refuse_older_copy, remember_start
+from kvstore.meta.first_start import founding_obstacle, refuse_older_copy, remember_identity, remember_start
 from kvstore.meta.replacement import Membership, request_replacement
 from kvstore.node.components import MemberStore, NodeStores
 from kvstore.storage.directory import FORMAT, FORMAT_VERSION, MEMBER
@@ -81,6 +81,7 @@ class StoredIdentity:
             written: asyncio.Future[None] = loop.create_future()
             host.lifecycle.found(descriptor, conf_state, done=partial(_wake, written))
             await written
+        remember_identity(self._config.first_start_file, identity)
         self._store(identity)
         logger.info("member of cluster %s", identity.cluster)
 

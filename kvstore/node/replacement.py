@@ -27,8 +27,8 @@ from kvstore.base.ids import META_SHARD
 from kvstore.host.core import HostCore
 from kvstore.meta.member_status import Gossip
 from kvstore.meta.replacement import Membership
-from kvstore.meta.requirements import without_requirement
 from kvstore.node.components import MemberStore
+from kvstore.node.requirements import without_requirement
 from kvstore.storage.directory import MEMBER
 from kvstore.storage.errors import FilesDiverged
 from kvstore.storage.lost_copies import COPIES_MAX, DIVERGED

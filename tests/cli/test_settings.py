@@ -203,7 +203,7 @@ def test_beyond_loopback_a_secret_does_not_replace_insecure(tmp_path: Path) -> N
     with pytest.raises(StartRefused, match="a secret of 5 bytes; the minimum is 16"):
         settings(tmp_path, flags=flags)
     secret.write_bytes(b"long enough a secret")
-    with pytest.raises(StartRefused, match="give it --root-token-file and --tls-cert"):
+    with pytest.raises(StartRefused, match="give it --root-token-file, --tls-cert, --tls-key and --tls-ca"):
         settings(tmp_path, flags=flags)
     assert settings(tmp_path, flags=flags | {"insecure": True}).config.cluster_secrets == (b"long enough a secret",)
     assert settings(tmp_path, flags=BASE | {"listen": "10.0.0.1:7001", "insecure": True}).config.insecure

@@ -46,7 +46,7 @@ async def test_a_single_node_that_lost_its_volume_waits_for_it_or_for_the_operat
 
 
 @pytest.mark.medium
-@pytest.mark.parametrize("record", [None, b"", b"\xff" * 40, b"other 99\n"])
+@pytest.mark.parametrize("record", [None, b"", b"\xff" * 40])
 async def test_the_copy_that_a_move_has_left_behind_waits_for_the_volume_or_the_operator(tmp_path, record):
     async with LocalCluster(nodes=1, first_start_file=tmp_path / "started") as cluster:
         data, old, volume = (cluster.folder / name for name in ("n1", "old", "volume"))
@@ -77,6 +77,24 @@ async def test_the_copy_that_a_move_has_left_behind_waits_for_the_volume_or_the_
         if record is not None:  # not evidence either
             (tmp_path / "started.n1").write_bytes(record)
         assert await start_and_put(b"on the copy") is None
+
+
+@pytest.mark.medium
+async def test_the_files_of_an_earlier_cluster_are_refused_and_a_crash_while_founding_is_not(tmp_path, monkeypatch):
+    async with LocalCluster(nodes=1, first_start_file=tmp_path / "started", new_cluster=True, **QUICK) as cluster:
+        data, beneath = cluster.folder / "n1", cluster.folder / "beneath the mount point"
+        await cluster.stop("n1")
+        data.rename(beneath)
+        with monkeypatch.context() as patch, pytest.raises(ZeroDivisionError):
+            patch.setattr("kvstore.node.identity.remember_start", lambda *_: 1 / 0)
+            await cluster.start("n1")
+        await cluster.start("n1")
+
+        await cluster.stop("n1")
+        shutil.rmtree(data)
+        beneath.rename(data)
+        with pytest.raises(StartedTooEarly, match="has since started on other files"):
+            await cluster.start("n1")
 
 
 @pytest.mark.medium

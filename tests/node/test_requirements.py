@@ -50,7 +50,10 @@ async def test_no_weaker_configuration_starts_even_just_after_the_first_start(tm
         ({"auth_mode": Phase.ACCEPT}, "give it --auth-mode require"),
         ({"auth_mode": Phase.ACCEPT, "secret_mode": Phase.SEND}, "--secret-mode require"),
         ({"tls_mode": Phase.SEND}, "requires TLS: give it --tls-mode require"),
-        ({"root_tokens": (), "cluster_secrets": (), **NO_TLS}, "`kvctl requirements remove authentication tls secret`"),
+        (
+            {"root_tokens": (), "cluster_secrets": (), **NO_TLS},
+            "requirements remove authentication tls secret --data",
+        ),
     ]
     async with LocalCluster(nodes=1, **SECURED, **Pki(tmp_path).settings) as cluster:
         for settings, message in weaker:

@@ -125,6 +125,24 @@ async def test_a_new_node_joins_and_the_previous_release_is_refused_once_the_ver
         assert await contents.stored_keys(kv) == contents.keys_after(0)
 
 
+async def test_an_upgraded_node_requires_what_its_peers_of_the_previous_release_require(tmp_path):
+    for name in ("secret", "root"):
+        (tmp_path / name).write_text(f"the-{name}-0123456789")
+    cluster, old = released_cluster(tmp_path, 2, PREVIOUS, flags=["--cluster-secret-file", str(tmp_path / "secret")])
+    async with cluster:
+        first, second = cluster["n1"], cluster["n2"]
+        await first.stop()
+        first._flags += ["--secret-mode", "send"]
+        assert "requires the cluster secret" in await refused_start(first, {})
+
+        first._flags[-2:] = ["--root-token-file", str(tmp_path / "root")]  # too early: the rollout has not begun
+        await first.start()
+        await cluster.wait_ready("n1")
+        del first._flags[-2:]
+        await replace_program(cluster, "n1", {})
+        assert second.surroundings == old and second.running
+
+
 def commit_puts(address, keys):
     with GrpcClient(address) as client:
         response = client.call("Txn", success=[{"request_put": {"key": key, "value": key}} for key in keys])

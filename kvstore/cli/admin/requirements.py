@@ -58,8 +58,8 @@ async def remove(target: Target, protections: tuple[str, ...], data: Path | None
 
 
 def _remove_offline(data: Path, protections: Sequence[str]) -> documents.Requirements:
-    from kvstore.meta.requirements import without_requirement
     from kvstore.node.member_file import MemberFile
+    from kvstore.node.requirements import without_requirement
 
     file = MemberFile(data, SystemClock())
     try:
