@@ -45,6 +45,7 @@ def test_each_node_gets_the_settings_with_its_own_name_directory_and_ports(tmp_p
         tmp_path / "node.toml",
         processes=None,
         listen="[::]:100",
+        insecure=True,
         initial_cluster=FOUNDERS,
         etcd_listen="[::1]:200,[::1]:202=events",
         etcd_advertise="localhost:300",
