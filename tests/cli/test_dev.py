@@ -19,7 +19,7 @@ import pytest
 from kvstore.cli.server import dev_processes
 from kvstore.cli.server.dev_processes import plan_nodes, temporary_data
 from kvstore.cli.server.dev_view import what_to_try
-from kvstore.system.child_process import describe_exit, environment
+from kvstore.system.child_process import NO_FIRST_START_FILE, describe_exit, environment
 from tests.cli.dev_process import WAIT_SECONDS, all_gone, dev
 
 
@@ -105,7 +105,7 @@ def test_the_plan_founds_one_cluster(tmp_path: Path) -> None:
 
 def test_settings_of_the_caller_do_not_reach_the_nodes() -> None:
     kept = environment({"KVSTORE_LISTEN": "0.0.0.0:1", "PYTHONOPTIMIZE": "1", "PATH": "/bin"})
-    assert kept == {"PATH": "/bin", "PYTHONUNBUFFERED": "1"}
+    assert kept == {"PATH": "/bin", "PYTHONUNBUFFERED": "1", NO_FIRST_START_FILE: "1"}
 
 
 @pytest.mark.parametrize(

@@ -54,7 +54,7 @@ def test_kvctl_without_uvloop_and_posix(tmp_path: Path) -> None:
         "keyspaces set default --quota 1GiB",
         *("routes", "operators", "settings get", "node undrain n1", "check", "defrag", "time", "time correct"),
         *("certs ca", "certs node n1", "certs client app", "bundle cluster --host n1=10.0.0.1"),
-        *("tokens list", "standby status"),
+        *("tokens list", "requirements", "requirements remove tls", "standby status"),
         *("queue put q a", "queue stats q"),
         *("workflows start order --id 1", "workflows show 1", "workflows list"),
         *(f"archive {command} {GOLDEN}" for command in ("list", "verify")),

@@ -44,7 +44,7 @@ def test_python_without_asserts_is_refused(tmp_path: Path) -> None:
         ((), "kvstore: --name is missing"),
         (
             ("--name", "n1", "--data", "{}", "--listen", "0.0.0.0:1", "--advertise", "h:1"),
-            "kvstore: --listen 0.0.0.0:1 is open",
+            "kvstore: --listen 0.0.0.0:1 is beyond loopback",
         ),
         (("--name", "n1", "--data", "{}", "--config", "/nonexistent"), "kvstore: --config /nonexistent: No such file"),
         (("--name", "n1", "--data", "/dev/null/x"), "kvstore: "),
