@@ -19,6 +19,7 @@ import contextlib
 import hashlib
 import logging
 import os
+import pwd
 import re
 import tempfile
 from collections.abc import Mapping
@@ -38,18 +39,38 @@ _RECORD = re.compile(rb"(\w+) (\d{1,18})\n")
 
 
 def default_file(data: Path, variables: Mapping[str, str]) -> Path:
-    """One for each data path, in the user's state directory. Raises StartRefused.
+    """One for each data path, in the state directory of the account that ran the node there. Raises StartRefused.
 
-    Links in `data` are not followed, since they may be lost with the volume.
+    A start by hand must find the service's file, so $HOME does not count, and root also looks where the caller of sudo
+    and the path's owners keep theirs. Links in `data` are not followed, since they may be lost with the volume.
     """
-    state = Path(variables.get("XDG_STATE_HOME") or os.path.expanduser("~/.local/state"))
     data = Path(os.path.abspath(data))
+    name = Path("kvstore", f"started-{hashlib.sha256(os.fsencode(data)).hexdigest()[:16]}")
+    users = [os.geteuid()]
+    for path in (data, *data.parents):
+        with contextlib.suppress(OSError):
+            users.append(path.stat().st_uid)
+    if variables.get("SUDO_UID", "").isdecimal():
+        users.append(int(variables["SUDO_UID"]))
+    state = Path(variables.get("XDG_STATE_HOME") or _state_directory(users[0]))
+    for place in (state, *map(_state_directory, dict.fromkeys(users))):
+        with contextlib.suppress(OSError):  # other homes may be closed; `founding_obstacle` reports this account's
+            if not is_absent(place / name):
+                state = place
+                break
     if not state.is_absolute() or state.is_relative_to(data):
         raise StartRefused(
             f"the first-start file cannot be kept in {state}, which must be an absolute path outside --data: give "
             "--first-start-file FILE, on another volume than the data"
         )
-    return state / "kvstore" / f"started-{hashlib.sha256(os.fsencode(data)).hexdigest()[:16]}"
+    return state / name
+
+
+def _state_directory(user: int) -> Path:
+    try:
+        return Path(pwd.getpwuid(user).pw_dir, ".local/state")
+    except KeyError:  # a container may run under any number
+        return Path(os.path.expanduser("~/.local/state"))
 
 
 def founding_obstacle(config: NodeConfig) -> str:

@@ -2,7 +2,9 @@
 
 import asyncio
 import errno
+import os
 import shutil
+from types import SimpleNamespace
 
 import pytest
 
@@ -174,11 +176,34 @@ async def test_a_file_that_cannot_be_written_stops_no_member_but_prevents_a_new_
             await cluster.start("n1")
 
 
-def test_the_default_file_is_refused_where_it_would_be_lost_with_the_data(tmp_path, monkeypatch):
-    monkeypatch.setenv("HOME", str(tmp_path))
-    assert default_file(tmp_path / "n1", {}).parent == tmp_path / ".local/state/kvstore"
+@pytest.fixture
+def homes(tmp_path, monkeypatch):
+    """Each account's home directory is named by its number."""
+    monkeypatch.setattr("pwd.getpwuid", lambda user: SimpleNamespace(pw_dir=str(tmp_path / str(user))))
+    return tmp_path
+
+
+def test_the_default_file_is_refused_where_it_would_be_lost_with_the_data(homes):
     with pytest.raises(StartRefused, match="give --first-start-file"):
-        default_file(tmp_path, {})
+        default_file(homes / str(os.geteuid()), {})
+
+
+def test_the_default_file_is_found_from_another_environment_or_account(homes, monkeypatch):
+    data, owner = homes / "volume" / "n1", os.geteuid()
+    file = default_file(data, {})
+    assert file.parent == homes / str(owner) / ".local/state/kvstore"
+    file.parent.mkdir(parents=True)
+    file.touch()
+    monkeypatch.setenv("HOME", str(homes / "other"))
+    assert default_file(data, {"XDG_STATE_HOME": str(homes / "other")}) == file
+    monkeypatch.setattr("os.geteuid", lambda: 54_321)
+    assert default_file(data, {}) == file  # as the owner of the path
+
+    moved = homes / "12345" / ".local/state/kvstore" / file.name
+    moved.parent.mkdir(parents=True)
+    file.rename(moved)
+    assert default_file(data, {"SUDO_UID": "12345"}) == moved
+    assert default_file(data, {}).is_relative_to(homes / "54321")
 
 
 def test_a_file_that_cannot_be_seen_prevents_a_new_cluster(tmp_path):
