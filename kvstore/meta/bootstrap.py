@@ -168,7 +168,7 @@ class Founding:
                 return await self._follow(others[name], state)
         if unreachable:
             names = [f"{name} ({why})" if why else name for name, why in sorted(unreachable.items())]
-            raise Unavailable(f"waiting for {', '.join(names)}")
+            raise Unavailable("; ".join(filter(None, (f"waiting for {', '.join(names)}", founding_obstacle(config)))))
         for obstacle in (founding_obstacle(config), *(state.obstacle for state in states.values())):
             if obstacle:  # keep answering the others, and continue once the operator has removed it
                 raise Unavailable(obstacle)

@@ -90,7 +90,8 @@ def founding_obstacle(config: NodeConfig) -> str:
         )
     return (
         f"{config.name} had data before, but {config.data} has none, so it forms no new cluster. Put its volume back. "
-        f"To start an empty cluster, for example to restore a backup into, use --new-cluster or run `rm {file}`"
+        f"To start an empty cluster, for example to restore a backup into, run `rm {file}`. For disposable data only, "
+        "--new-cluster skips this check at every start"
     )
 
 

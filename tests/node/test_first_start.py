@@ -146,7 +146,7 @@ def test_serve_keeps_the_file_by_default(tmp_path, monkeypatch, processes):
     data.rename(tmp_path / "volume")
 
     refused = serve(*flags, f"{data}/", "--processes", processes, "--listen", f"127.0.0.1:{two_free_ports()}")
-    assert "use --new-cluster" in refused.communicate(timeout=60)[1] and refused.returncode == 2
+    assert "had data before" in refused.communicate(timeout=60)[1] and refused.returncode == 2
     with running(*flags, str(data), "--processes", processes, "--new-cluster"):
         pass
 

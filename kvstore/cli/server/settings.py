@@ -214,7 +214,8 @@ SETTINGS = (
             "A file outside the data volume, created once the node is a member. While it exists, a node with an empty "
             "data directory may join a cluster, but forms no new one. [in ~/.local/state/kvstore, for each --data]"),
     Setting("new-cluster", "new_cluster", _switch, "",
-            "If the data directory is empty, form a new cluster although this node had data. Use it for one start."),
+            "For disposable data: whenever the data directory is empty, form a new cluster although this node had "
+            "data, even if its volume is only not mounted."),
     Setting("labels", "labels", _labels, "zone=a,host=b", "Failure domain labels, used to spread replicas."),
     Setting("cluster-secret-file", "cluster_secrets", _path, "FILE",
             "File with the shared cluster secret (two lines during rotation). It authenticates nodes to each other and "
