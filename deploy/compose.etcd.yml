@@ -2,7 +2,7 @@
 # Run these from the repository root. With Compose 1.29, write docker-compose.
 #
 #   export COMPOSE_FILE=docker-compose.yml:deploy/compose.etcd.yml
-#   docker compose up -d
+#   docker compose build n1 && docker compose up -d
 #   until docker compose exec -T n1 kvstore-ready; do sleep 1; done
 #   etcdctl --endpoints 127.0.0.1:23791 put greeting hello
 

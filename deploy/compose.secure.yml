@@ -4,7 +4,7 @@
 #
 #   make credentials
 #   export COMPOSE_FILE=docker-compose.yml:deploy/compose.secure.yml
-#   docker compose up -d
+#   docker compose build n1 && docker compose up -d
 #   until docker compose exec -T n1 kvstore-ready; do sleep 1; done
 #   docker compose exec -T n1 kvctl tokens create prometheus --role monitor > deploy/secrets/monitor/token
 
