@@ -103,6 +103,8 @@ async function watchesAndTokens() {
   await ok(kv.POST("/v1/batch/{keyspace}", { ...space, headers, body: { operations: [{ op: "get", key: ".." }] } }));
   await ok(kv.GET("/v1/tokens"));
   await ok(kv.PUT("/v1/policy", { body: await ok(kv.GET("/v1/policy")) }));
+  assert.ok((await ok(kv.GET("/v1/requirements"))).members[0].required?.includes("tls"));
+  await ok(kv.DELETE("/v1/requirements/{name}", { params: { path: { name: "tls" } } }));
   await (await ok(kv.POST("/v1/watch/{keyspace}", { ...space, body: {}, parseAs: "stream" })))?.cancel();
   const query = { initial: true, previous: true, progress: true };
   const stream = await ok(kv.GET("/v1/watch/{keyspace}", { params: { ...space.params, query }, headers, parseAs: "stream" }));
