@@ -133,7 +133,8 @@ def test_only_monitors_read_it_and_keyspaces_are_counted_apart(cluster, tmp_path
     assert {get(shared, tenant, f"?keyspace={name}")[0] for name in ("blue", "red", "missing")} == {403}
     assert {get(shared, monitor, f"?keyspace={name}")[0] for name in ("default", "missing")} == {404}
     assert get(blue, monitor, "?keyspace=red")[0] == 404
-    assert get(blue, monitor, Host="rebound.example", **{"Sec-Fetch-Site": "same-origin"})[0] == 403
+    assert get(blue, monitor, Origin="https://other.example")[0] == 403
+    assert get(blue, "", Host="rebound.example", **{"Sec-Fetch-Site": "same-origin"})[0] == 401
     assert get(blue, monitor, Host="etcd.example")[0] == 200
     scrapes = Scrape(shared, monitor), Scrape(shared, monitor, "?keyspace=blue"), Scrape(blue, monitor)
     assert [one("etcd_mvcc_put_total") for one in scrapes] == [0, 1, 1]
