@@ -19,7 +19,6 @@ import contextlib
 import hashlib
 import logging
 import os
-import pwd
 import re
 import tempfile
 from collections.abc import Mapping
@@ -67,6 +66,8 @@ def default_file(data: Path, variables: Mapping[str, str]) -> Path:
 
 
 def _state_directory(user: int) -> Path:
+    import pwd  # kvctl imports this module, also where there is none
+
     try:
         return Path(pwd.getpwuid(user).pw_dir, ".local/state")
     except KeyError:  # a container may run under any number
