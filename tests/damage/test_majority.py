@@ -17,6 +17,7 @@ from kvstore.storage.log.journaled_env import LeftInJournal
 from kvstore.testing import LocalCluster
 from kvstore.testing.polling import until
 from tests.damage.disks import FLAGS_AT, LEAF, SETTINGS, flip, is_flushed, leaves_with, marker
+from tests.host.reads import drop_messages
 
 pytestmark = pytest.mark.slow
 
@@ -84,7 +85,8 @@ async def test_a_replica_keeps_its_data_and_its_vote_while_another_is_down(met_b
 async def test_a_split_waits_for_a_voter_that_has_not_answered_the_new_leader_yet(monkeypatch):
     async with holding_a_key(3, election_ms=5_000) as (cluster, kv, (damaged, intact, late), text):
         with monkeypatch.context() as patch:
-            patch.setattr(cluster.nodes[late].host.core, "on_messages", lambda *_: None)
+            # Only this shard's: a split writes to the meta group, whose leadership may pass to `late` meanwhile.
+            drop_messages(patch, cluster.nodes[late], lambda one: one.group == SHARD)
             await kv.put("other", "value")  # `late` lags, so it is not the next leader
             flip(cluster.folder / damaged, text)
             assert await kv.get("key") == text

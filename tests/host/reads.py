@@ -25,6 +25,11 @@ def read(node, *operations, shard=SHARD, staleness_ms=LINEARIZABLE):
     return future
 
 
+def drop_messages(patch, node, drops):
+    take = node.host.core.on_messages
+    patch.setattr(node.host.core, "on_messages", lambda peer, sent: take(peer, [one for one in sent if not drops(one)]))
+
+
 @contextmanager
 def deaf(node: SimNode) -> Iterator[None]:
     """Drop all Raft messages to the node, but keep its connections open."""

@@ -14,14 +14,9 @@ from kvstore.host.reads.gets import WAITING_KEYS_MAX
 from kvstore.operations import Batch, Cas, Delete, Found, Incr, Put
 from kvstore.wire.stream import HANDED_BACK, Gets, Written
 from tests.host.connections import KEYSPACE, Connection, read, two_shards
-from tests.host.reads import probes
+from tests.host.reads import drop_messages, probes
 from tests.replica.splits import CHILD, split_at
 from tests.replica.world import SHARD, World
-
-
-def drop_messages(patch, node, drops):
-    take = node.host.core.on_messages
-    patch.setattr(node.host.core, "on_messages", lambda peer, sent: take(peer, [one for one in sent if not drops(one)]))
 
 
 @pytest.mark.parametrize(("nodes", "mode"), [(1, ReadMode.INDEX), (3, ReadMode.INDEX), (3, ReadMode.LEASE)])
