@@ -34,7 +34,7 @@ from kvstore.admin.placement import PlacementAdmin
 from kvstore.admin.policy import PolicyAdmin
 from kvstore.admin.readiness import Readiness
 from kvstore.admin.renewal_backlog import RenewalBacklog
-from kvstore.admin.requirements import RequirementAdmin
+from kvstore.admin.requirements import Remembered, RequirementAdmin
 from kvstore.admin.retention import Retention
 from kvstore.admin.rpc import AdminCall, Dispatcher, R
 from kvstore.admin.shards import ShardAdmin
@@ -82,6 +82,7 @@ class NodeAdmin:
         founders: Founders,
         gossip: Gossip,
         started_ms: int,
+        remembered: Remembered,
         policy: PolicyCache | None = None,
     ) -> None:
         self._host = host
@@ -107,7 +108,7 @@ class NodeAdmin:
         self.archives = ArchiveAdmin(host, self, router.keyspaces.numbers)
         self.sites = SiteAdmin(host, self, router, self.policy)
         self.credentials = CredentialAdmin(environment, self, self.policy, self.keyspaces)
-        self.requirements = RequirementAdmin(environment, peers, self.members)
+        self.requirements = RequirementAdmin(environment, peers, self.members, remembered)
         self.merges = MergeAdmin(host, self)
         self.consistency = ConsistencyAdmin(host, peers, self.at_leader)
         self.observation = Observation(

@@ -27,14 +27,17 @@ class Remembered(Protocol):
 class RequirementAdmin:
     """Implements `service.protocol.Requirements`."""
 
-    local: Remembered  # set before the node serves
-
     def __init__(
-        self, environment: Environment, peers: PeerClient, members: Callable[[], Awaitable[list[documents.Member]]]
+        self,
+        environment: Environment,
+        peers: PeerClient,
+        members: Callable[[], Awaitable[list[documents.Member]]],
+        remembered: Remembered,
     ) -> None:
         self._environment = environment
         self._peers = peers
         self._members = members
+        self._remembered = remembered
         self.handlers = [calls.requirements.handled_by(self._answer_here)]
         configured = {one: float(one in required_by(environment.config)) for one in PROTECTIONS}
         environment.metrics.add_gauge("kvstore_protection_required", lambda: configured)
@@ -64,8 +67,8 @@ class RequirementAdmin:
             raise Unavailable(f"that member's address now belongs to {self._environment.config.name}")
         if remove in PROTECTIONS:
             try:
-                await self.local.remove_requirement(remove)
+                await self._remembered.remove_requirement(remove)
             except OSError as error:
                 raise Unavailable(f"can't write the MEMBER file: {error.strerror}", definite=False) from None
             logger.warning("an administrator has allowed this node to restart without %s", named([remove]))
-        return calls.Required(list(self.local.required))
+        return calls.Required(list(self._remembered.required))

@@ -24,6 +24,7 @@ from kvstore.meta.bootstrap import Founding, founding_shards
 from kvstore.meta.first_start import founding_obstacle, refuse_older_copy, remember_identity, remember_start
 from kvstore.meta.replacement import Membership, request_replacement
 from kvstore.node.components import MemberStore, NodeStores
+from kvstore.node.own_membership import OwnMembership
 from kvstore.storage.directory import FORMAT, FORMAT_VERSION, MEMBER
 from kvstore.storage.errors import DirectoryLost
 from kvstore.storage.protocol import NodeIdentity
@@ -40,6 +41,7 @@ class StoredIdentity:
         self._log = stores.log
         self._members = members
         self._founding: Founding | None = None
+        self._own: OwnMembership | None = None  # from `record_membership` on
         self._format_damage = stores.format_damage
         self._damage = ""  # of the MEMBER file
         try:
@@ -110,7 +112,7 @@ class StoredIdentity:
         found = Membership(identity.cluster, identity.node, identity.name, founders)
         return msgspec.structs.replace(found, is_copy=saved.is_copy, required=saved.required) if saved else found
 
-    def record_membership(self, health: DiskHealth) -> Membership:
+    def record_membership(self, health: DiskHealth) -> OwnMembership:
         """Copy the identity to the MEMBER file, which ends a replacement. Call before any group runs.
 
         Raises StartRefused.
@@ -138,7 +140,8 @@ class StoredIdentity:
         if self._config.new_cluster and self._founding is None:
             logger.warning("this node has data: remove --new-cluster, or a missing volume will go unnoticed")
         remember_start(self._config.first_start_file, self.current)
-        return own
+        self._own = OwnMembership(own, self._members)
+        return self._own
 
     def founding_state(self) -> dict[str, object]:
         """The response to other founding members."""
@@ -150,6 +153,7 @@ class StoredIdentity:
             "founders": [list(founder) for founder in identity.founders],
             "version": identity.cluster_version if identity.cluster else __version__,
             "obstacle": "" if identity.cluster else founding_obstacle(self._config),
+            "required": self._own.required if self._own else required_by(self._config),
         }
 
     def set_cluster_version(self, version: str) -> None:

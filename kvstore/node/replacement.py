@@ -26,9 +26,8 @@ from kvstore.base.errors import DamagedRecord, KVError
 from kvstore.base.ids import META_SHARD
 from kvstore.host.core import HostCore
 from kvstore.meta.member_status import Gossip
-from kvstore.meta.replacement import Membership
 from kvstore.node.components import MemberStore
-from kvstore.node.requirements import without_requirement
+from kvstore.node.own_membership import OwnMembership
 from kvstore.storage.directory import MEMBER
 from kvstore.storage.errors import FilesDiverged
 from kvstore.storage.lost_copies import COPIES_MAX, DIVERGED
@@ -47,8 +46,9 @@ class ReplacementUpkeep:
     `run` ends with FilesDiverged when the node should stop to replace itself.
     """
 
-    def __init__(self, own: Membership, store: MemberStore, admin: NodeAdmin, gossip: Gossip, core: HostCore) -> None:
-        assert own.replaces is None
+    def __init__(
+        self, own: OwnMembership, store: MemberStore, admin: NodeAdmin, gossip: Gossip, core: HostCore
+    ) -> None:
         self._own = own
         self._store = store
         self._admin = admin
@@ -56,20 +56,6 @@ class ReplacementUpkeep:
         self._core = core
         self._health = core.environment.disk_health
         self._quiet = QuietLog(logger)
-        self._saving = asyncio.Lock()
-
-    @property
-    def required(self) -> tuple[str, ...]:
-        return self._own.required or ()
-
-    async def remove_requirement(self, protection: str) -> None:
-        """Raises OSError."""
-        self._own = without_requirement(self._own, protection)
-        await self._save()
-
-    async def _save(self) -> None:
-        async with self._saving:
-            await self._store.update(self._own)
 
     async def run(self) -> None:
         check_at = self._gossip.now() + CHECK_SECONDS
@@ -91,26 +77,25 @@ class ReplacementUpkeep:
 
     async def _record_peers(self, *, verify: bool) -> None:
         """Prefers live members, and then those already stored, so that the file rarely changes."""
-        own, stored = self._own, set(self._own.peers)
+        own, stored = self._own.current, set(self._own.current.peers)
         members = [view.member for view in self._gossip.members() if view.member.node != own.node]
         live = {member.address for member in members if not member.is_gone}
         records = self._admin.local_records()
         registered = records.members if records is not None else []
         others = {one.record.address for one in registered if one.record.node != own.node} if registered else stored
         ranked = sorted(live | others, key=lambda address: (address not in live, address not in stored, address))
-        self._own = msgspec.structs.replace(own, peers=tuple(sorted(ranked[:PEERS_MAX])))
-        if self._own != own:
-            await self._save()
+        if (peers := tuple(sorted(ranked[:PEERS_MAX]))) != own.peers:
+            await self._own.save(msgspec.structs.replace(own, peers=peers))
         elif verify:
             await self._verify_stored()
 
     async def _verify_stored(self) -> None:
         try:
-            if self._store.load() != self._own:
-                await self._save()
+            if self._store.load() != self._own.current:
+                await self._own.save(self._own.current)
         except DamagedRecord as error:
             self._warn("damage", f"{error}; writing it again")
-            await self._save()
+            await self._own.save(self._own.current)
             self._health.add(MEMBER, NO_SHARD, str(error), Repair.REWRITTEN)
 
     async def _leave_if_spared(self) -> None:
@@ -121,28 +106,27 @@ class ReplacementUpkeep:
         if obstacle:
             self._warn("diverged", f"{evidence}; this node does not replace itself yet, because {obstacle}")
             return
-        self._own = msgspec.structs.replace(self._own, diverged=evidence)
-        await self._save()
+        await self._own.save(msgspec.structs.replace(self._own.current, diverged=evidence))
         raise FilesDiverged(evidence)
 
     async def _obstacle(self) -> str:
         if len(self._store.copies(DIVERGED)) >= COPIES_MAX:
             return f"it already keeps {COPIES_MAX} such directories (lost-*-{DIVERGED}-*)"
         try:
-            call = calls.spare_member(cluster=self._own.cluster, node=self._own.node)
+            call = calls.spare_member(cluster=self._own.current.cluster, node=self._own.current.node)
             return (await self._admin.at_leader(META_SHARD, call)).obstacle
         except KVError as error:
             return f"the cluster cannot confirm that it can do without it: {error.message}"
 
     async def _is_restored(self) -> bool:
-        call = calls.replicas_restored(cluster=self._own.cluster)
+        call = calls.replicas_restored(cluster=self._own.current.cluster)
         try:
             return (await self._admin.at_leader(META_SHARD, call)).restored
         except KVError:
             return False
 
     async def _delete_copies(self) -> None:
-        copies = self._store.expendable(self._own.cluster)
+        copies = self._store.expendable(self._own.current.cluster)
         if not copies:
             return
         if await self._is_restored():
