@@ -25,7 +25,7 @@ from raft import ConfState, LogLost
 logger = logging.getLogger(__name__)
 
 ROLLED_BACK = 2**63 - 1
-"""`ReplicaIdentity.damaged_at` when the end of the lost log is unknown. Version 0.2 treats it as ordinary damage."""
+"""`ReplicaIdentity.damaged_at` when the end of the lost log is unknown."""
 SUSPECT_MS = 600_000
 """For this long after detection, a replica that seems new may be one that the node has forgotten."""
 
