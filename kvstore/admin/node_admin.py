@@ -61,7 +61,6 @@ from kvstore.meta.policy_cache import PolicyCache
 from kvstore.operations import Mutation, Result
 from kvstore.placement.coordinator import Coordinator
 from kvstore.placement.service import PlacementService
-from kvstore.replica.environment import Environment
 from kvstore.replica.replica import Replica
 from kvstore.router.router import ShardRouter
 
@@ -74,7 +73,6 @@ class NodeAdmin:
     def __init__(
         self,
         host: HostDriver,
-        environment: Environment,
         router: ShardRouter,
         peers: PeerClient,
         *,
@@ -83,17 +81,17 @@ class NodeAdmin:
         gossip: Gossip,
         started_ms: int,
         remembered: Remembered,
-        policy: PolicyCache | None = None,
+        policy: PolicyCache,
     ) -> None:
         self._host = host
-        self._environment = environment
+        self._environment = environment = host.environment
         self._router = router
         self._peers = peers
         self._gossip = gossip
         self._coordinator: Coordinator | None = None
         self._detours = Detours(environment, peers, router.forwarder, gossip)
         peers.deliver = self._detours.deliver
-        self.policy = PolicyAdmin(environment, self, peers, gossip, policy or PolicyCache())
+        self.policy = PolicyAdmin(environment, self, peers, gossip, policy)
         self.retention = Retention(host, peers, self.policy.cache)
         self.store_time = StoreTimeAdmin(host, self, router, peers, gossip, self.policy)
         self.renewal_backlog = RenewalBacklog(router, peers)
