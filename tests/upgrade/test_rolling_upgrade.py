@@ -29,6 +29,7 @@ from tests.upgrade.programs import PREVIOUS, VERSIONS, environment_of
 
 pytestmark = pytest.mark.slow
 
+ETCD_SHARD = 3
 SPLITS = ("bank/m", "data/0300", "shop/bank/m", "zoo")  # a grant for shop/ covers one, and shares two shards
 
 
@@ -57,6 +58,11 @@ async def application(cluster, prefix="", **credentials):
         with suppress(ProcessLookupError):
             process.kill()
         await process.communicate()
+
+
+async def is_replicated_everywhere(cluster, shard):
+    replicas = [await cluster.replica(name, shard) for name in cluster.nodes]
+    return all(one and one["role"] in ("leader", "follower") for one in replicas)
 
 
 async def lead_all(cluster, name):
@@ -156,6 +162,7 @@ async def test_replicas_of_both_releases_stay_equal_under_bulk_writes(tmp_path):
     async with cluster, cluster.client(timeout=60) as kv:
         await settled(cluster, PREVIOUS)
         await cluster.keep_leaders()
+        await until(lambda: is_replicated_everywhere(cluster, ETCD_SHARD))  # the nodes create it after their start
         await replace_program(cluster, "n1", {})
         for leader in ("n1", "n2"):
             await lead_all(cluster, leader)
