@@ -122,6 +122,7 @@ async def test_a_token_follows_no_redirect(tmp_path):
 @pytest.mark.slow
 async def test_a_loopback_endpoint_serves_for_the_advertised_addresses(hosts_sent_the_token, tmp_path):
     async with LocalCluster(3, root_tokens=(TOKEN,)) as cluster:
+        await cluster.nodes["n1"].admin.placement.set_settings({"rebalance": False})  # the follower must stay one
         name = min(set(cluster.nodes) - {await cluster.leader()})
         tunnel = cluster.address(name).replace("127.0.0.1", "localhost")
         hosts_sent_the_token.clear()
@@ -149,6 +150,8 @@ async def test_a_loopback_endpoint_serves_for_the_advertised_addresses(hosts_sen
             await cluster.start(name)
             await waiting
         assert hosts_sent_the_token == {"localhost"}
-        for command in ("put a 2", "doctor"):
+        await cluster.wait_ready()
+        for command in ("put a 2", f"backup {tmp_path}/direct"):
+            hosts_sent_the_token.clear()
             await kvctl(f"http://{tunnel}", command)
-        assert hosts_sent_the_token == {"localhost", "127.0.0.1"}
+            assert hosts_sent_the_token == {"localhost", "127.0.0.1"}, command
