@@ -174,7 +174,7 @@ async def stream_answers(api, who, routes):
     return answers
 
 
-async def etcd_answers(api, who):
+async def etcd_answers(api, who, *, routes=None):
     def encoded(key):
         return base64.b64encode(key).decode()
 
@@ -187,7 +187,7 @@ async def etcd_answers(api, who):
 
     ranges = [{"key": encoded(start), "range_end": encoded(end)} for start, end in ((b"a/", b"a0"), (b"\0", b"\0"))]
     bodies = [{}, *ranges, *[{"create_request": one | {"start_revision": 1}} for one in ranges], {"name": "YQ=="}]
-    routes = [route for method in all_methods() for route in method.routes]
+    routes = routes or [route for method in all_methods() for route in method.routes]
     return dict(await asyncio.gather(*[call(route, body) for route in routes for body in bodies]))
 
 
@@ -220,4 +220,4 @@ async def test_no_answer_shows_a_foreign_key(monkeypatch, caplog):
         names = ("routes", "shards", "status", "operators", "events", "archives", "standby")
         assert shown >= {f"/v1/{name}" for name in names}
         assert leaks(await stream_answers(api, "root", routes[:1]))
-        assert any(name.startswith("kv/range") for name in leaks(await etcd_answers(api, "root")))
+        assert leaks(await etcd_answers(api, "root", routes=["kv/range"]))  # alone, or root would delete the keys
