@@ -6,6 +6,7 @@ import time
 import msgspec
 import pytest
 
+from kvstore.admin.store_time import RIGHT_MS
 from kvstore.base.clock import SystemClock
 from kvstore.base.ids import DEFAULT_SHARD
 from kvstore.cli.diagnosis.doctor import diagnose
@@ -74,8 +75,15 @@ async def all_replicas_know_the_time(cluster):
     return all(node.host.core.replicas[DEFAULT_SHARD].stamps.is_bounded for node in cluster.nodes.values())
 
 
+def error_ms(ctl):
+    shown = msgspec.json.decode(ctl("time", "-o", "json", exit_code=None).stdout)
+    return max(shown["ahead_ms"], shown["behind_ms"])
+
+
 def assert_time_is_right(cluster):
     ctl = Kvctl(endpoints_of(cluster))
+    assert error_ms(ctl) <= RIGHT_MS
+    eventually(lambda: error_ms(ctl) < 10)  # an entry made during the correction can take a shard slightly past it
     ctl("put", "probe", "old")
     between = moment()
     ctl("put", "probe", "new")
