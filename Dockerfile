@@ -1,8 +1,8 @@
 # A kvstore node and kvctl. The final stage contains Python and the installed packages, but no build tools.
 #   docker build -t kvstore .
 #   docker run --rm -p 127.0.0.1:7001:7001 kvstore serve --name n1 --listen 0.0.0.0:7001 --advertise localhost:7001 --insecure
-# To use another base image with Python 3.11 or newer: --build-arg PYTHON_IMAGE=...
-ARG PYTHON_IMAGE=python:3.11-slim
+# To use another base image with Python 3.15 or newer: --build-arg PYTHON_IMAGE=...
+ARG PYTHON_IMAGE=python:3.15-slim
 
 # The locked dependencies, with the etcd and s3 extras (make lock). A change to the code does not rebuild this layer.
 FROM ${PYTHON_IMAGE} AS dependencies
@@ -21,7 +21,7 @@ RUN pip --python /opt/kvstore/bin/python install --no-cache-dir --no-deps --pref
 
 FROM ${PYTHON_IMAGE}
 # The base image has no bytecode, and a container cannot cache any. Each node and kvctl would compile 140 modules.
-RUN python3 -m compileall -q -x '/(site-packages|tests?|idlelib|lib2to3)/' \
+RUN python3 -m compileall -q -x '/(site-packages|tests?|idlelib)/' \
     "$(python3 -c 'import sysconfig; print(sysconfig.get_path("stdlib"))')"
 RUN groupadd --gid 10001 kvstore \
  && useradd --uid 10001 --gid kvstore --no-create-home --home-dir /var/lib/kvstore --shell /usr/sbin/nologin kvstore \

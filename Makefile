@@ -1,10 +1,9 @@
-# Needs Python 3.11 or newer, python3-venv and gcc. Everything is installed into .venv.
+# Needs Python 3.15 or newer, and gcc for the tests. Everything is installed into .venv.
 ## make run           start a three-node cluster on 127.0.0.1:7001-7003; Ctrl-C stops it
 ## make test          lint and the quick tests (3 to 4 minutes on two slow cores, after lint)
 ## make test-medium   only the tests marked medium (about 5 minutes)
 ## make test-slow     only the tests marked slow (over an hour); the upgrade tests need the full git history
 ## make test-all      lint and all tests; TEST_JOBS=1 uses one process, PYTEST_ARGS goes to pytest
-## make test-libraries the quick tests of the client, recipes and workflows; test-clusters: a few on real clusters
 ## make lint          check style and types
 ## make sim SEED=7    replay one simulation of a Raft group
 ## make jepsen        500 simulation seeds, then fault injection on real processes (6 to 10 minutes)
@@ -46,26 +45,22 @@ export PIP_DISABLE_PIP_VERSION_CHECK := 1
 # The tests start hundreds of processes. Without cached bytecode, each would recompile every module.
 unexport PYTHONDONTWRITEBYTECODE
 
-.PHONY: bytecode run test test-medium test-slow test-all test-libraries test-clusters lint sim bench cost scale load docs manifest credentials compose-test jepsen jepsen-long damage copies sites calm saga bugs lock clean
+.PHONY: bytecode run test test-medium test-slow test-all lint sim bench cost scale load docs manifest credentials compose-test jepsen jepsen-long damage copies sites calm saga bugs lock clean
 .DEFAULT_GOAL := help
 .PHONY: help
 help:
 	@sed -n 's/^## //p' Makefile
 
-# Stamp files: dependencies are reinstalled when pyproject.toml changes.
+# Stamp files: the environment is made anew when pyproject.toml changes, since that may ask for another Python.
 $(VENV)/installed: pyproject.toml
-	$(PYTHON) -c 'import sys; sys.exit("Python 3.11 or newer is needed, this is " + sys.version.split()[0] if sys.version_info < (3, 11) else 0)'
+	$(PYTHON) -c 'import sys; sys.exit("Python 3.15 or newer is needed, this is " + sys.version.split()[0] if sys.version_info < (3, 15) else 0)'
 	@echo "installing into $(VENV) ..."
-	$(PYTHON) -m venv $(VENV)
+	$(PYTHON) -m venv --clear $(VENV)
 	$(INSTALL_HERE) '.[etcd]'
 	@touch $@
 
 $(VENV)/installed-test: $(VENV)/installed
 	$(INSTALL_HERE) '.[test,docs]'
-	@touch $@
-
-$(VENV)/installed-test-core: $(VENV)/installed
-	$(INSTALL_HERE) '.[test-core]'
 	@touch $@
 
 $(VENV)/installed-bench: $(VENV)/installed
@@ -104,13 +99,6 @@ test-medium: $(VENV)/installed-test
 
 test-slow: $(VENV)/installed-test
 	$(PYTEST) -m slow $(PYTEST_ARGS)
-
-# These two run on every supported Python: make test-libraries PYTHON=python3.14 VENV=.venv-3.14
-test-libraries: $(VENV)/installed-test-core
-	$(TEST_TMP) $(PYTEST) -m '$(QUICK)' tests/client tests/recipes tests/workflows $(PYTEST_ARGS)
-
-test-clusters: $(VENV)/installed-test-core
-	$(PYTEST) @tests/ci/clusters.txt $(PYTEST_ARGS)
 
 test-all: lint
 	$(PYTEST) $(PYTEST_ARGS)
@@ -201,8 +189,8 @@ bugs: $(VENV)/installed-test
 # Pins the image's dependencies to the newest versions that pyproject.toml allows.
 lock: $(VENV)/installed
 	$(INSTALL_HERE) '.[dev]'
-	$(BIN)/uv pip compile --quiet --upgrade --python-version 3.11 --python-platform linux --custom-compile-command 'make lock' \
+	$(BIN)/uv pip compile --quiet --upgrade --python-version 3.15 --python-platform linux --custom-compile-command 'make lock' \
 	  --extra etcd --extra s3 --output-file deploy/docker/requirements.lock pyproject.toml
 
 clean:
-	rm -rf $(VENV) .venv-3.* build dist site *.egg-info .pytest_cache .mypy_cache .ruff_cache .hypothesis
+	rm -rf $(VENV) build dist site *.egg-info .pytest_cache .mypy_cache .ruff_cache .hypothesis

@@ -9,7 +9,6 @@ from __future__ import annotations
 import argparse
 import re
 import subprocess
-import tomllib
 import zlib
 from dataclasses import dataclass, field
 from pathlib import Path
@@ -40,11 +39,12 @@ SLOW_PARTS = {
 }
 """The slow tests of a file belong to the first part that matches it. Part 1 has the other tiers. Divide a part
 that takes more than 25 minutes."""
-PYTHONS_PART = max(SLOW_PARTS) + 1
+PARTS = range(1, max(SLOW_PARTS) + 1)
 
 TOOLS = {
     "chromium": r'"chromium"',
     "docker": r"from tests\.compose\b",
+    "former_python": r"from tests\.upgrade\.libraries\b",
     "hosts": r"from tests\.deploy\.hosts\b",
     "kubelet": r"from tests\.deploy\.kubelets\b",
     "kubernetes": r'"kube-apiserver"|from tests\.deploy\.(control_plane|kubelets)\b',
@@ -59,19 +59,12 @@ TOOLS = {
 class Plan:
     summary: list[str]
     tiers: bool = False  # lint, the cost budget, and the quick and medium tiers
-    pythons: list[str] = field(default_factory=list)
     slow: set[str] = field(default_factory=set)  # files
     left_out: set[str] = field(default_factory=set)  # tests in those files
 
 
 def files_with_tests(root: Path) -> list[str]:
     return sorted(path.relative_to(root).as_posix() for path in root.glob("tests/**/test_*.py"))
-
-
-def further_pythons(root: Path) -> list[str]:
-    """The supported versions after the oldest, which runs everything."""
-    classifiers = tomllib.loads((root / "pyproject.toml").read_text())["project"]["classifiers"]
-    return re.findall(r"Programming Language :: Python :: (3\.\d+)", "\n".join(classifiers))[1:]
 
 
 def minutes_of(units: set[str], stored: Durations) -> float:
@@ -100,20 +93,19 @@ def changed_files(root: Path, files: list[str], stored: Durations) -> set[str]:
 
 
 def landing(root: Path, turn: int) -> Plan:
-    files, stored, pythons = files_with_tests(root), durations.load(root), further_pythons(root)
-    python, share = pythons[turn % len(pythons)], shares_of(files, stored)[turn % SHARES]
+    files, stored = files_with_tests(root), durations.load(root)
+    share = shares_of(files, stored)[turn % SHARES]
     changed = changed_files(root, files, stored)
     of_changed = {unit for unit in stored if file_of(unit) in changed} - share
     slow = set(map(file_of, share)) | changed
     rest = set(stored) - share - of_changed
     summary = [
-        f"turn {turn}: lint, the cost budget, the quick and medium tiers, and the libraries on Python {python}",
+        f"turn {turn}: lint, the cost budget, and the quick and medium tiers",
         f"slow tests: share {turn % SHARES + 1} of {SHARES} ({minutes_of(share, stored):.0f} min), and "
         f"{len(changed)} files that have changed since the last full run ({minutes_of(of_changed, stored):.0f} min)",
-        f"left out: the other slow tests ({minutes_of(rest, stored):.0f} min), real clusters on further Pythons, and "
-        f"Python {', '.join(one for one in pythons if one != python)}; `.ci/run --full` runs them",
+        f"left out: the other slow tests ({minutes_of(rest, stored):.0f} min); `.ci/run --full` runs them",
     ]
-    return Plan(summary, True, [python], slow, {unit for unit in rest if file_of(unit) in slow})
+    return Plan(summary, True, slow, {unit for unit in rest if file_of(unit) in slow})
 
 
 def part_of(file: str) -> int:
@@ -121,22 +113,18 @@ def part_of(file: str) -> int:
 
 
 def full(root: Path, parts: set[int]) -> Plan:
-    others = sorted(set(range(1, PYTHONS_PART + 1)) - parts)
+    others = sorted(set(PARTS) - parts)
     summary = [
-        f"full run: parts {sorted(parts)} of {PYTHONS_PART}",
+        f"full run: parts {sorted(parts)} of {len(PARTS)}",
         f"left out: {f'parts {others}' if others else 'nothing'}",
     ]
-    pythons = further_pythons(root) if PYTHONS_PART in parts else []
-    return Plan(summary, 1 in parts, pythons, {file for file in files_with_tests(root) if part_of(file) in parts})
+    return Plan(summary, 1 in parts, {file for file in files_with_tests(root) if part_of(file) in parts})
 
 
 def tools_for(plan: Plan, root: Path) -> list[str]:
-    """The names for `.ci/install`. The Pythons come last, in ascending order."""
+    """The names for `.ci/install`."""
     texts = [(root / file).read_text() for file in plan.slow if not file.startswith("tests/ci/")]
-    tools = [tool for tool, pattern in TOOLS.items() if any(re.search(pattern, text) for text in texts)]
-    pythons = further_pythons(root)
-    wanted = plan.pythons + pythons[-1:] * any("KVSTORE_NEWEST_PYTHON" in text for text in texts)
-    return tools + [f"python{version}" for version in pythons if version in wanted]
+    return [tool for tool, pattern in TOOLS.items() if any(re.search(pattern, text) for text in texts)]
 
 
 def batches_of(plan: Plan, stored: Durations) -> list[list[str]]:
@@ -153,7 +141,7 @@ def batches_of(plan: Plan, stored: Durations) -> list[list[str]]:
 
 def write(plan: Plan, root: Path, folder: Path, *, is_full: bool) -> None:
     """One file for each list that `.ci/run` reads, and one with the arguments of each pytest process."""
-    lists = {"summary": plan.summary, "tools": tools_for(plan, root), "pythons": plan.pythons}
+    lists = {"summary": plan.summary, "tools": tools_for(plan, root)}
     if plan.tiers:
         lists["tiers"] = []
     if is_full:
@@ -176,16 +164,15 @@ def main() -> None:
     parser = argparse.ArgumentParser(prog=".ci/run", description="Without options, runs what a change needs to land.")
     parser.add_argument("folder", type=Path, help=argparse.SUPPRESS)
     kind = parser.add_mutually_exclusive_group()
-    kind.add_argument("--turn", type=int, help="choose the share and the Python as a commit of this number does")
+    kind.add_argument("--turn", type=int, help="choose the share as a commit of this number does")
     kind.add_argument("--full", action="store_true", help="run everything, and store the slow tests' durations")
-    parts = range(1, PYTHONS_PART + 1)
-    parser.add_argument("--part", type=int, choices=parts, action="append", help="with --full: run only this part")
+    parser.add_argument("--part", type=int, choices=PARTS, action="append", help="with --full: run only this part")
     parser.add_argument("--dry-run", action="store_true", help="list what would be installed and run")
     options, root = parser.parse_args(), Path.cwd()
     if options.part and not options.full:
         parser.error("--part needs --full")
     if options.full:
-        plan = full(root, set(options.part or parts))
+        plan = full(root, set(options.part or PARTS))
     else:
         plan = landing(root, commit_count(root) if options.turn is None else options.turn)
     if options.dry_run:

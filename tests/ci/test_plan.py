@@ -2,7 +2,6 @@
 
 import random
 import re
-import shutil
 import subprocess
 from collections import Counter
 from pathlib import Path
@@ -20,7 +19,6 @@ FILES = [DIVIDED, "tests/compose/test_up.py", *(f"tests/node/test_{number}.py" f
 @pytest.fixture
 def root(tmp_path):
     """A repository just after a full run."""
-    shutil.copy(ROOT / "pyproject.toml", tmp_path)
     (tmp_path / durations.FILE).parent.mkdir(parents=True)
     for file in FILES:
         write(tmp_path, file, "")
@@ -40,12 +38,11 @@ def units_run(chosen, stored):
 
 
 @pytest.mark.parametrize("first", [0, 1_001])
-def test_consecutive_commits_run_each_slow_test_once_and_each_python(root, first):
+def test_consecutive_commits_run_each_slow_test_once(root, first):
     stored = durations.load(root)
     landings = [plan.landing(root, turn) for turn in range(first, first + plan.SHARES)]
     assert Counter(unit for one in landings for unit in units_run(one, stored)) == Counter(set(stored))
-    assert {version for one in landings for version in one.pythons} == set(plan.further_pythons(root))
-    assert all(one.tiers and len(one.pythons) == 1 for one in landings)
+    assert all(one.tiers for one in landings)
 
 
 def test_the_shares_of_this_repository_cover_it():
@@ -78,11 +75,8 @@ def test_changed_and_new_files_run_whole_in_every_landing(root):
 
 
 def test_the_parts_add_up_to_the_full_run():
-    numbers = range(1, plan.PYTHONS_PART + 1)
-    whole, parts = plan.full(ROOT, set(numbers)), [plan.full(ROOT, {number}) for number in numbers]
+    whole, parts = plan.full(ROOT, set(plan.PARTS)), [plan.full(ROOT, {number}) for number in plan.PARTS]
     assert sorted(file for part in parts for file in part.slow) == sorted(whole.slow) == plan.files_with_tests(ROOT)
-    assert [version for part in parts for version in part.pythons] == whole.pythons
-    assert whole.pythons[0] == "3.12"
     assert (whole.tiers, sum(part.tiers for part in parts)) == (True, 1)
     assert whole.summary[-1] == "left out: nothing"
     assert all(part.summary[-1].startswith("left out: parts") for part in parts)
@@ -107,7 +101,7 @@ def test_builds_run_beside_simulations_only():
         ("deploy/test_kubelet.py", ["docker", "kubelet", "kubernetes"]),
         ("deploy/test_production.py", ["hosts", "seaweedfs"]),
         ("deploy/test_kubernetes.py", ["kubernetes"]),
-        ("package/test_wheel.py", [f"python{plan.further_pythons(ROOT)[-1]}"]),
+        ("upgrade/test_stored_runs.py", ["former_python"]),
     ],
 )
 def test_a_file_gets_only_the_tools_that_it_names(file, tools):

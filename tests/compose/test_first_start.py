@@ -36,8 +36,8 @@ from tests.compose.compose import (
 from tests.deploy.files import generations, printed
 
 FOUNDERS = ("n1", "n2", "n3")
-IDLE = 'FROM python:3.11-slim\nSTOPSIGNAL SIGKILL\nENTRYPOINT ["sh", "-c", "exec sleep infinity"]\n'
-PROMETHEUS = 'FROM python:3.11-slim\nCOPY prometheus /bin/\nENTRYPOINT ["/bin/prometheus"]\n'
+IDLE = 'FROM python:3.15-slim\nSTOPSIGNAL SIGKILL\nENTRYPOINT ["sh", "-c", "exec sleep infinity"]\n'
+PROMETHEUS = 'FROM python:3.15-slim\nCOPY prometheus /bin/\nENTRYPOINT ["/bin/prometheus"]\n'
 
 if missing := engine_missing():
     pytest.skip(missing, allow_module_level=True)

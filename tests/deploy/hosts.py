@@ -23,7 +23,6 @@ ADDRESSES = {
     "10.0.1.3": "10.77.0.8",
 }
 COMMAND_SECONDS = 240
-PLATFORM = ("--python-version", "3.11", "--only-binary", ":all:")  # pip's options for the machines' wheels
 SCRIPT = Path(__file__).with_name("systemd-hosts")
 
 
@@ -125,7 +124,7 @@ class Hosts:
             "-r",
             ROOT / "deploy/docker/requirements.lock",
         ]
-        subprocess.run([sys.executable, "-m", "pip", *download, *PLATFORM], check=True, timeout=COMMAND_SECONDS)
+        subprocess.run([sys.executable, "-m", "pip", *download, "--only-binary", ":all:"], check=True, timeout=COMMAND_SECONDS)
         for folder in (source, wheels):
             self.put(WORKSTATION, folder, "/root")
         (block,) = blocks("installing.md", "The package")

@@ -108,7 +108,7 @@ def test_certificates_are_renewed_without_a_restart(hosts):
     before, old = pids(hosts, 1, 2, 3), hosts.run(WORKSTATION, "cat cluster/n1/node.crt")
     hosts.follow(*blocks(UPKEEP, "Renew the certificates"))
     for machine in (1, 2, 3):
-        served = hosts.run(WORKSTATION, f'python3 -c "{SERVED.format(machine)}"')
+        served = hosts.run(WORKSTATION, f'python3.15 -c "{SERVED.format(machine)}"')
         assert served == hosts.run(WORKSTATION, f"cat cluster/n{machine}/node.crt") != old
     assert pids(hosts, 1, 2, 3) == before
 

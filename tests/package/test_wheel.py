@@ -17,13 +17,11 @@ import pytest
 
 from kvstore import __version__
 from tests.cli.dev_process import dev
-from tests.manual.steps import ROOT, matches, samples, take, tour
+from tests.manual.steps import matches, samples, take, tour
 from tests.package.sources import copy_sources, declared
 
 INSTALL_SECONDS_MAX = 170
 NEED_EXTRAS = ("kvstore.api.etcd.", "kvstore.node.etcd", "kvstore.backup.s3")
-PYTEST = ("pytest", "pytest-asyncio", "pytest-timeout")
-ASYNCIO_TESTS = ("tests/workflows/test_task_groups.py", "tests/workflows/test_timeouts.py")  # it differs by version
 IMPORT_EVERYTHING = """
 import importlib, pkgutil, sys, kvstore
 for module in pkgutil.walk_packages(kvstore.__path__, "kvstore."):
@@ -33,24 +31,6 @@ for module in pkgutil.walk_packages(kvstore.__path__, "kvstore."):
 DEPRECATIONS_FAIL = (
     "import warnings; warnings.filterwarnings('error', category=DeprecationWarning, module='kvstore|raft')"
 )
-LAZY_ANNOTATIONS = """
-from dataclasses import dataclass
-from kvstore.workflows import step, workflow
-
-@step
-def save(connection: OnlyForTypeCheckers) -> None: ...
-
-@workflow(concurrency=1, limit_key=lambda order: order.item)
-async def fulfil(order: Order, more: list[Order] | None) -> Order | None: ...
-
-@dataclass
-class Order:
-    item: str
-
-sent = (Order("tea"), [Order("milk")])
-assert fulfil.signature.decode_arguments(fulfil.signature.encode_arguments(sent)) == (sent, {})
-assert fulfil.signature.decode_result(fulfil.signature.encode_result(sent[0])) == sent[0]
-"""
 WATCH_AND_LOCK = """
 from kvstore.recipes import Lock
 from kvstore.testing import ThreadedCluster
@@ -76,7 +56,7 @@ def installed(tmp_path_factory: pytest.TempPathFactory) -> Installed:
     (step,) = [one for one in samples("installing.md") if one.language == "sh"]
     links = folder / "links"
     links.mkdir()
-    code = step.code.replace("/opt/kvstore", str(environment)).replace("python3 ", f"{sys.executable} ")
+    code = step.code.replace("/opt/kvstore", str(environment)).replace("python3.15 ", f"{sys.executable} ")
     code = code.replace("/usr/local/bin", str(links)).replace("[etcd,s3]", "")  # tests/deploy installs the extras
     code += f"{environment}/bin/pip wheel --quiet --no-deps --wheel-dir dist .\n"
     ended = subprocess.run(
@@ -105,17 +85,6 @@ def install_lowest(wheel: Path, folder: Path) -> Path:
     return folder / "bin"
 
 
-def install_on_newest_python(wheel: Path, folder: Path) -> Path:
-    """Install the wheel for $KVSTORE_NEWEST_PYTHON, where a deprecated call of ours raises. Returns bin/."""
-    if not (python := os.environ.get("KVSTORE_NEWEST_PYTHON")):
-        pytest.skip("KVSTORE_NEWEST_PYTHON does not name an interpreter")
-    subprocess.run([python, "-m", "venv", folder], check=True)
-    subprocess.run([folder / "bin/pip", "install", "--quiet", "--no-compile", f"{wheel}[etcd,s3]", *PYTEST], check=True)
-    (packages,) = folder.glob("lib/python*/site-packages")
-    (packages / "deprecations.pth").write_text(DEPRECATIONS_FAIL)
-    return folder / "bin"
-
-
 @pytest.mark.slow
 def test_the_wheel_holds_what_is_no_code_too(installed: Installed) -> None:
     with zipfile.ZipFile(installed.wheel) as archive:
@@ -132,11 +101,11 @@ def test_the_wheel_holds_what_is_no_code_too(installed: Installed) -> None:
 
 @pytest.mark.slow
 @pytest.mark.skipif(not shutil.which("curl") or not shutil.which("pgrep"), reason="the tour uses curl and pgrep")
-@pytest.mark.parametrize("versions", ["newest", "lowest", "newest-python"])
-@pytest.mark.timeout(600)  # some dependencies are compiled for the newest Python
+@pytest.mark.parametrize("versions", ["newest", "lowest"])
 def test_the_tour_works_with_what_pip_installs(installed: Installed, tmp_path: Path, versions: str) -> None:
-    install = {"lowest": install_lowest, "newest-python": install_on_newest_python}.get(versions)
-    bins = install(installed.wheel, tmp_path / versions) if install else installed.bins
+    bins = install_lowest(installed.wheel, tmp_path / versions) if versions == "lowest" else installed.bins
+    (packages,) = bins.parent.glob("lib/python*/site-packages")
+    (packages / "sitecustomize.py").write_text(DEPRECATIONS_FAIL)
     kept = {name: value for name, value in os.environ.items() if not name.startswith(("KVCTL_", "KVSTORE_", "PYTHON"))}
     environment = kept | {"PATH": f"{bins}:{kept['PATH']}", "PYTHONSAFEPATH": "1"}
     said = subprocess.check_output(
@@ -144,12 +113,9 @@ def test_the_tour_works_with_what_pip_installs(installed: Installed, tmp_path: P
         env=environment,
         text=True,
     )
-    need_extra = NEED_EXTRAS if versions == "newest" else ()  # the others install the extras
+    need_extra = NEED_EXTRAS if versions == "newest" else ()  # the other installs the extras
     subprocess.run([bins / "python", "-c", IMPORT_EVERYTHING, *need_extra], env=environment, check=True)
     assert subprocess.check_output([bins / "python", "-c", WATCH_AND_LOCK], env=environment) == b"value\n"
-    if versions == "newest-python":
-        subprocess.run([bins / "python", "-c", LAZY_ANNOTATIONS], env=environment, check=True)
-        subprocess.run([bins / "pytest", "--noconftest", *ASYNCIO_TESTS], cwd=ROOT, env=environment, check=True)
     assert str(bins.parent) in said, said
     assert said.split()[-1] == __version__
     temporary = tmp_path / "data"

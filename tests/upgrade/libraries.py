@@ -1,13 +1,19 @@
-"""Runs the workflow library of an earlier release in a process of its own."""
+"""Runs the library of an earlier release in a process of its own, on the oldest Python that it supported."""
 
 import asyncio
 import json
-import sys
+import os
 from contextlib import asynccontextmanager, suppress
+
+import pytest
 
 from kvstore.testing import LocalCluster
 from tests.upgrade import workflow_program
 from tests.upgrade.programs import VERSIONS, environment_of
+
+
+def former_python():
+    return os.environ.get("KVSTORE_FORMER_PYTHON") or pytest.skip("KVSTORE_FORMER_PYTHON does not name Python 3.11")
 
 
 @asynccontextmanager
@@ -16,7 +22,7 @@ async def _released_library(endpoints, commit, program):
     code = f"import {modules}; asyncio.run(base.serve({endpoints!r}, program.WORKFLOWS))"
     pipe = asyncio.subprocess.PIPE
     process = await asyncio.create_subprocess_exec(
-        sys.executable, "-c", code, env=environment_of(commit), stdin=pipe, stdout=pipe
+        former_python(), "-c", code, env=environment_of(commit), stdin=pipe, stdout=pipe
     )
 
     async def perform(command, *batches):

@@ -3,7 +3,6 @@
 import asyncio
 import json
 import random
-import sys
 from contextlib import AsyncExitStack, asynccontextmanager, suppress
 
 import pytest
@@ -25,6 +24,7 @@ from tests.upgrade.clusters import (
     risen,
     settled,
 )
+from tests.upgrade.libraries import former_python
 from tests.upgrade.programs import PREVIOUS, VERSIONS, environment_of
 
 pytestmark = pytest.mark.slow
@@ -39,7 +39,7 @@ async def application(cluster, prefix="", **credentials):
     options = {"endpoints": cluster.endpoints, **cluster.credentials, **credentials}
     pipe = asyncio.subprocess.PIPE
     process = await asyncio.create_subprocess_exec(
-        sys.executable,
+        former_python(),
         workload.__file__,
         prefix,
         json.dumps(options),

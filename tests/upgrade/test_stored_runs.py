@@ -13,7 +13,7 @@ from kvstore.runs.records import Entry
 from kvstore.workflows import Workflows
 from kvstore.workflows.engine.stops import CLOCK_ERROR_MS
 from tests.upgrade import cancellation_program, validated_program, workflow_program
-from tests.upgrade.libraries import both_libraries
+from tests.upgrade.libraries import both_libraries, former_python
 from tests.upgrade.programs import RELEASE_0_3, RELEASE_0_4, RELEASE_0_5, each_release, environment_of
 from tests.workflows import random_programs
 
@@ -65,9 +65,10 @@ async def test_a_run_that_is_handling_its_cancellation_is_compensated(release):
 
 
 @each_release(RELEASE_0_5)
+@pytest.mark.parametrize("python", [former_python, lambda: sys.executable], ids=["former", "current"])
 @random_programs.outside_task
-def test_the_journals_of_random_programs_replay(release):
-    command = [sys.executable, "-m", random_programs.__name__, "150"]
+def test_the_journals_of_random_programs_replay(release, python):
+    command = [python(), "-m", random_programs.__name__, "150"]
     output = subprocess.run(command, env=environment_of(release), capture_output=True, check=True, timeout=120).stdout
     finished = [one for one in map(json.loads, output.splitlines()) if one[1] != "hangs"]
     assert len(finished) > 400

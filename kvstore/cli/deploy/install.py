@@ -404,7 +404,7 @@ def _check_program(user: str) -> None:
     for path in (SCRIPTS, Path(sys.executable).resolve(), Path(kvstore.__file__)):
         if any(path.is_relative_to(one) for one in HIDDEN) or not set(str(SCRIPTS)).isdisjoint(" %$\"'\\"):
             raise InstallFailed(
-                f"a service cannot use {path}: install the package in /opt/kvstore, with the system's Python"
+                f"a service cannot use {path}: install the package in /opt/kvstore, with a Python under /usr or /opt"
             )
     try:
         command = [str(SCRIPTS / "kvstore"), "--version"]
