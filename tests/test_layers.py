@@ -202,7 +202,6 @@ def test_every_third_party_import_is_a_dependency() -> None:
     named = {one.split(">")[0].split("<")[0].replace("-", "_") for one in project["dependencies"]}
     etcd_extra = {"ngh2", "google"}
     optional = {"pytest", "pytest_asyncio"}  # kvstore.pytest_plugin is loaded by pytest only
-    optional |= {"annotationlib"}  # in the standard library from Python 3.14 on
     imported = set()
     for path in _modules():
         packages = {module.split(".")[0] for module in _imports(path)}

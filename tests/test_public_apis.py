@@ -1,6 +1,6 @@
 """The package uses no private name of aiohttp or asyncio: those change in patch releases.
 
-The exception is one module, whose own test checks each such name on every supported Python.
+The exception is one module, whose own test checks each such name.
 """
 
 from __future__ import annotations

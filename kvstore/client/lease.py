@@ -82,14 +82,9 @@ class Lease:
         """Wait until the lease is lost, or for `timeout` seconds, and return `lost`."""
         if not self.lost:
             self._submitter.runtime.checked()
-            if timeout is None:
-                await self._held().ended.wait()
-            else:  # on Python 3.11.2, asyncio.timeout fails in a task that has handled a cancellation
-                ending = asyncio.create_task(self._held().ended.wait())
-                try:
-                    await asyncio.wait([ending], timeout=timeout)
-                finally:
-                    ending.cancel()
+            with suppress(TimeoutError):
+                async with asyncio.timeout(timeout):
+                    await self._held().ended.wait()
         return self.lost
 
     async def revoke(self, *, timeout: float | None = None) -> None:

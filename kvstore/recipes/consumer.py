@@ -17,7 +17,6 @@ from collections import deque
 from kvstore.client import Client, Compacted, DiskFull, InvalidResumeToken, Overloaded, Timeout, TLSError, Unavailable
 from kvstore.recipes.partition import Entry, Message, Partition
 from kvstore.recipes.tasks import first, spawn
-from kvstore.recipes.timeouts import caller_timeout
 
 SPREAD_MAX = 128
 SPREAD_GROWTH = 4
@@ -108,7 +107,7 @@ class Consumer:
             return None
         self._waiters += 1
         try:
-            async with caller_timeout(None if left == math.inf else left), self._turn:
+            async with asyncio.timeout(None if left == math.inf else left), self._turn:
                 while True:
                     for partition in self._rotation:
                         if partition not in self._watchers:

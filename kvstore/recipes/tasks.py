@@ -11,7 +11,6 @@ from collections.abc import Coroutine
 from typing import Any, TypeVar
 
 from kvstore.client import Lease
-from kvstore.recipes.timeouts import cancellation_of
 
 T = TypeVar("T")
 
@@ -62,8 +61,8 @@ def detach_decimal() -> None:
 
 def has_left_a_thread(error: BaseException | None) -> bool:
     """Whether this is a cancellation or timeout that has ended a wait in `asyncio.to_thread`, but not its call."""
-    cause = cancellation_of(error)
-    frames = traceback.walk_tb(cause.__traceback__) if cause else ()
+    cause = error.__cause__ if isinstance(error, TimeoutError) else error
+    frames = traceback.walk_tb(cause.__traceback__) if isinstance(cause, asyncio.CancelledError) else ()
     return any(frame.f_code is _TO_THREAD for frame, _ in frames)
 
 

@@ -11,7 +11,6 @@ from kvstore.recipes.arguments import checked_timeout
 from kvstore.recipes.bridge import C, Resource, T, bridged
 from kvstore.recipes.mirror import Records, follow
 from kvstore.recipes.tasks import spawn, stop
-from kvstore.recipes.timeouts import caller_timeout
 
 
 class View(Resource[C], Generic[C, T]):
@@ -40,7 +39,7 @@ class View(Resource[C], Generic[C, T]):
     @bridged
     async def wait_for(self, kv: Client, condition: Callable[[T], object], timeout: float | None = None) -> T:
         """Return the value once it satisfies `condition`, which must not block. Raises TimeoutError."""
-        async with caller_timeout(checked_timeout(timeout)):
+        async with asyncio.timeout(checked_timeout(timeout)):
             while not condition(self.current):
                 await self._changed.wait()
         return self._value

@@ -69,8 +69,8 @@ class Answer(msgspec.Struct, gc=False, frozen=True):
 class Session(msgspec.Struct, gc=False, eq=False):
     """One client's stored results. `Sessions.keep` accounts for additions to `answers`.
 
-    A shard may hold 200,000 sessions and as many results. They and their dicts are not tracked by the cyclic garbage
-    collector, which would otherwise pause the node for 0.5 s.
+    A shard may hold 200,000 sessions and as many results. They are not tracked by the cyclic garbage collector,
+    which would otherwise pause the node for 0.5 s. It does visit their two dicts, which takes a tenth of that.
     """
 
     low: int  # lowest seq that the client still waits for

@@ -35,7 +35,7 @@ DAMAGE_ERRORS = (
     lmdb.KeyExistsError,
     lmdb.NotFoundError,
     lmdb.MapResizedError,
-    getattr(lmdb, "ProblemError", lmdb.CorruptedError),  # LMDB 1.0
+    lmdb.ProblemError,  # LMDB 1.0
 )
 
 

@@ -93,7 +93,7 @@ def _require_engine(path: Path, file_format: Format) -> None:
     major, minor = file_format.release
     try:
         engine = lmdb.version(lib_version=major)
-    except (TypeError, lmdb.Error):  # a single engine: lmdb before 3.0, or a build against the system's library
+    except lmdb.Error:  # a single engine, in a build against the system's library
         engine = lmdb.version()
     if engine[0] != major:
         raise StartRefused(

@@ -6,7 +6,7 @@ So replicas and most connections avoid reference cycles, and a full collection r
 cheap for an idle node. Near the memory budget, allocator.py runs further ones.
 
 Objects that exist at startup are frozen. Numerous objects are built so that the collector does not track them: log
-entries, messages, requests, session results, the memtable's index and finished operators.
+entries, messages, requests, session results, the memtable's runs and finished operators.
 
 Invariant: scheduled full collections use at most FULL_PART of the time.
 Invariant: there is one Collector per process, started by cli/server/serve. Embedded nodes keep Python's defaults.

@@ -10,8 +10,6 @@ import time
 from collections.abc import Callable
 from typing import TypeVar
 
-from kvstore.recipes.timeouts import caller_timeout
-
 T = TypeVar("T")
 
 LOCAL_POLL_SECONDS = 0.005
@@ -27,7 +25,7 @@ async def until(
     """
     began = time.monotonic()
     try:
-        async with caller_timeout(seconds) as timeout:
+        async with asyncio.timeout(seconds) as timeout:
             while True:
                 result, pause = true(), LOCAL_POLL_SECONDS
                 if inspect.isawaitable(result):

@@ -1,7 +1,7 @@
 """Send on an aiohttp WebSocket without creating a task.
 
 `send_bytes` suspends only when the socket is full, after it has written the message. Running it directly saves a task
-and a loop iteration per message. If it does suspend, a task runs the rest, like Python 3.12's eager tasks.
+and a loop iteration per message. If it does suspend, a task runs the rest, as for an eager task.
 
 Invariant: after `hand_over` returns a future, the caller sends no other message until that future is done.
 """

@@ -1,7 +1,7 @@
 """The rules by which nodes, clients and tools verify certificates.
 
-Invariant: every TLS context that verifies certificates has VERIFY_FLAGS. Python's defaults differ by version: 3.13
-           added both partial chains and strict RFC 5280 checks.
+Invariant: every TLS context that verifies certificates has VERIFY_FLAGS. Python's default adds strict RFC 5280
+           checks, which many private CAs fail.
 """
 
 from __future__ import annotations

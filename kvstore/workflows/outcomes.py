@@ -14,7 +14,6 @@ from typing import TypeVar
 
 from kvstore.client import Client, Compacted, InvalidResumeToken
 from kvstore.recipes.tasks import first
-from kvstore.recipes.timeouts import caller_timeout
 from kvstore.runs import store
 from kvstore.runs.keys import RunKeys
 from kvstore.runs.records import FINISHED, Published, Run, decode
@@ -66,7 +65,7 @@ async def _within(
             return found
     else:
         with suppress(TimeoutError):
-            async with caller_timeout(timeout):
+            async with asyncio.timeout(timeout):
                 while True:
                     with suppress(Compacted, InvalidResumeToken):
                         return await follow()

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import math
 from collections import deque
 from collections.abc import Callable, Sequence
@@ -9,7 +10,6 @@ from typing import Any, Generic, Self, TypeVar
 
 from kvstore.client import Client, Found, Page, Watch
 from kvstore.recipes.bridge import Resource
-from kvstore.recipes.timeouts import caller_timeout
 from kvstore.runs.streams import Change, Follower, Numbered
 from kvstore.runs.views import StreamEvent, event_of
 from kvstore.workflows.errors import STOPPED_BY
@@ -83,7 +83,7 @@ class RunStream(Resource[Any], Generic[T]):
         if self._closed:
             return
         try:
-            async with caller_timeout(self._timeout):
+            async with asyncio.timeout(self._timeout):
                 self._unread.extend(await self._follower.next(_Source(kv)))
         except TimeoutError:
             raise TimeoutError(f"{self._subject} had nothing new within {self._timeout:g} s") from None

@@ -21,7 +21,7 @@ PROGRAMS = str(Path(__file__).with_name("programs.py"))
 
 def python(*arguments: str, cwd: Path | None = None) -> str:
     """The output of a program that must succeed and write nothing to stderr."""
-    command = [sys.executable, "-W", "ignore::DeprecationWarning", *arguments]  # 3.12 warns of a fork with threads
+    command = [sys.executable, "-W", "ignore::DeprecationWarning", *arguments]  # Python warns of a fork with threads
     pipe = subprocess.PIPE
     with subprocess.Popen(command, stdout=pipe, stderr=pipe, text=True, process_group=0, cwd=cwd) as program:
         try:

@@ -7,7 +7,6 @@ from __future__ import annotations
 
 import gc
 import random
-import sys
 
 import pytest
 
@@ -89,14 +88,13 @@ def test_many_answers_are_taken_up_in_steps(in_order: bool, monkeypatch: pytest.
         del session.answers[oldest[1]], again.answers[oldest[1]]
 
 
-@pytest.mark.skipif(sys.version_info >= (3, 14), reason="this Python's collector looks at every dictionary")
 def test_stored_results_are_not_tracked_by_the_garbage_collector() -> None:
     """With 100,000 clients on a node with many shards, tracked objects cause garbage collection pauses of 0.5 s."""
     session = Session(0)
     session.remember(1, Answer(1, 5))
     session.remember(2, Answer(2, Mismatch(0, Found(b"value", 1, 1, 1))))
     session.oldest()
-    for part in (session, session.answers, session.weights, *session.answers.values()):
+    for part in (session, *session.answers.values()):
         assert not gc.is_tracked(part), part
 
 

@@ -14,7 +14,6 @@ import urllib.request
 from base64 import b64decode, b64encode
 from pathlib import Path
 
-import lmdb
 import pytest
 
 from kvstore.testing.polling import eventually
@@ -36,8 +35,6 @@ def filled_heap(byte):
 
 def files_that_depend_on_the_heap(folder, engine, *steps):
     """For each step, the files that differ between two processes with different bytes in their heaps."""
-    if engine and int(lmdb.__version__.split(".")[0]) < 3:
-        pytest.skip("this lmdb package has one engine")
     for byte in (FILL, FILL + 1):
         variables = ENVIRONMENT | filled_heap(byte) | {"LMDB_DEFAULT_LIB_VERSION": str(engine), "PYTHONHASHSEED": "0"}
         command = [sys.executable, "-m", "tests.storage.heap_process", folder / str(byte), *steps]

@@ -9,7 +9,14 @@ from kvstore.client import QuotaExceeded
 from kvstore.recipes import Queue
 from kvstore.testing import LocalCluster
 from kvstore.workflows import Workflows
-from tests.upgrade import backlog_program, cancellation_program, scheduled_program, stream_program, validated_program
+from tests.upgrade import (
+    backlog_program,
+    cancellation_program,
+    scheduled_program,
+    stream_program,
+    validated_program,
+    wait_for_program,
+)
 from tests.upgrade.clusters import python
 from tests.upgrade.libraries import both_libraries
 from tests.upgrade.programs import PREVIOUS, environment_of
@@ -24,6 +31,17 @@ async def test_runs_pass_between_the_releases_in_every_order():
             await first("work", batch)
             await starter("signal", batch)
             assert await second("work", batch) == {batch: validated_program.RESULTS}
+
+
+async def test_a_run_that_uses_wait_for_passes_between_the_pythons():
+    async with both_libraries(PREVIOUS, wait_for_program) as (_, old, new):
+        for batch, workers in {"a": (old, new), "b": (new, old)}.items():
+            await new("start", batch)
+            await workers[0]("work", batch)
+            for worker in (workers[1], *workers):
+                await new("signal", batch)
+                states = await worker("work", batch)
+            assert states == {batch: {"timed": [[0, 1, [2, [3, 4], 5], 6], True]}}
 
 
 async def test_it_finishes_a_cancellation():

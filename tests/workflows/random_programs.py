@@ -20,7 +20,7 @@ from kvstore.workflows.engine.replay import Replay
 from kvstore.workflows.values import failures, payload
 
 PORTABLE = ["group", "failing body", "timeout", "gather", "gather all", "finally", "failing finally", "except", "both"]
-ORDINARY = [*PORTABLE, "wait_for"]  # which starts a task on Python 3.11, and so has another journal there
+ORDINARY = [*PORTABLE, "wait_for"]  # which has another journal on Python 3.11
 SHIELDED = [*ORDINARY, "shield"]
 STUBBORN = [*SHIELDED, "stuck handler", "stuck shield", "catch"]
 

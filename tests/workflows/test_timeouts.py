@@ -1,4 +1,4 @@
-"""Timeouts end as documented in a task that still counts an earlier cancellation, on every supported Python."""
+"""Timeouts end as documented in a task that still counts an earlier cancellation."""
 
 import asyncio
 from contextlib import suppress
@@ -6,7 +6,6 @@ from contextlib import suppress
 import pytest
 
 from kvstore.recipes import Queue, Registry
-from kvstore.recipes.timeouts import caller_timeout, cancellation_of
 from kvstore.testing.polling import until
 from kvstore.workflows import Worker, step, workflow
 from tests.workflows.simulated import job, simulated
@@ -69,25 +68,3 @@ def test_a_step_times_out_after_it_has_handled_a_failed_task_group(options):
         assert cause == "None"
 
     simulated(main)()
-
-
-@pytest.mark.parametrize("seconds", [0, 60], ids=["as it expires", "earlier"])
-async def test_a_new_cancellation_is_never_taken_for_the_timeout(seconds):
-    async def wait():
-        await handle_a_cancellation()
-        async with caller_timeout(seconds):
-            asyncio.get_running_loop().call_soon(task.cancel)
-            await asyncio.Future()
-
-    await asyncio.wait([task := asyncio.create_task(wait())])
-    assert task.cancelled()
-
-
-@pytest.mark.parametrize("link", ["__cause__", "__context__"])
-def test_the_cancellation_is_found_however_python_links_it(link):
-    error, other, cancellation = TimeoutError(), ValueError(), asyncio.CancelledError()
-    for one in (error, other):
-        setattr(one, link, cancellation)
-    assert (cancellation_of(error), cancellation_of(other)) == (cancellation, None)
-    error.__cause__ = other
-    assert cancellation_of(error) is None

@@ -84,7 +84,7 @@ class LockQueue:
         joining = self._join(key, value, lease)
         try:
             while True:
-                await asyncio.wait([joining])  # on Python 3.14, `shield` would log an error that `_leave` handles
+                await asyncio.wait([joining])  # `shield` would log an error that `_leave` handles
                 ticket = _ticket(joining.result(), key, lease)
                 if revision := await self._wait(ticket):
                     return ticket, revision

@@ -1,6 +1,6 @@
 """The private parts of asyncio that cancellation reads, because no public interface says when a block ends.
 
-tests/workflows/test_asyncio_internals.py checks each of them, on every supported Python.
+tests/workflows/test_asyncio_internals.py checks each of them.
 """
 
 from __future__ import annotations

@@ -348,7 +348,7 @@ class Attempt:
     async def _hooked(self, thread: asyncio.Future[Any], timeout: asyncio.Timeout) -> Any:
         """Invariant: a step whose plain hook has begun to commit does not time out, which would repeat its work."""
         try:
-            await asyncio.wait([thread])  # on Python 3.14, `shield` would log an error that is handled below
+            await asyncio.wait([thread])  # `shield` would log an error that is handled below
             return thread.result()
         except asyncio.CancelledError:
             if self._committing.cancel() or not timeout.expired():

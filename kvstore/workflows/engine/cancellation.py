@@ -93,7 +93,7 @@ class CancellableTask(asyncio.Task[Any]):
         loop = cast(Loop, self.get_loop())
         loop.before_cancellation()
         if self._withdrawn is not None and self is asyncio.current_task(self.get_loop()):
-            # From Python 3.13 on, a failing group withdraws and repeats a cancellation, which would interrupt handlers.
+            # A failing group withdraws and repeats a cancellation, which would interrupt handlers.
             self._requests, self._withdrawn, self._troubled = (*self._requests, self._withdrawn), None, True
             return True
         if not isinstance(sys.exception(), asyncio.CancelledError | None):

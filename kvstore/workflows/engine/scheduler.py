@@ -16,7 +16,7 @@ from contextvars import Context, copy_context
 from typing import Any, NoReturn, cast
 
 from kvstore.runs.records import Entry
-from kvstore.workflows.engine import cancellation, frozen_cancellations
+from kvstore.workflows.engine import cancellation
 from kvstore.workflows.engine.cancellation import CancellableTask, Observed, Shield
 from kvstore.workflows.engine.cleanup import Sites, call_sites
 from kvstore.workflows.errors import WorkflowError
@@ -83,13 +83,13 @@ class SignalTask(_Task):
 
 _TASK_CLASSES = {  # by whether the scheduler is frozen, and whether the task waits for a signal
     (frozen, kind is SignalTask): type(kind.__name__, (kind, base), {})
-    for frozen, base in ((False, CancellableTask), (True, frozen_cancellations.CountingTask))
+    for frozen, base in ((False, CancellableTask), (True, asyncio.Task))
     for kind in (_Task, SignalTask)
 }
 
 
 class Scheduler(asyncio.AbstractEventLoop):
-    frozen = False  # tasks are cancelled as before release 0.6.0
+    frozen = False  # tasks are cancelled by asyncio's rules, as in journals from before release 0.6.0
     watch: Callable[[], AbstractContextManager[None]] = staticmethod(nullcontext)  # may interrupt the code
 
     def __init__(self) -> None:
@@ -130,8 +130,6 @@ class Scheduler(asyncio.AbstractEventLoop):
             handle, context, callback, args = self._queue.popleft()
             if not handle.cancelled():
                 self.callback = callback
-                if self.frozen:
-                    frozen_cancellations.before_callback(callback)
                 try:
                     context.run(callback, *args)
                 except (Exception, SystemExit) as error:
@@ -163,20 +161,13 @@ class Scheduler(asyncio.AbstractEventLoop):
 
     def call_soon(self, callback: Any, *args: Any, context: Context | None = None) -> asyncio.Handle:  # type: ignore[override]
         context = copy_context() if context is None else context
-        callback = callback if args else self._timer_callback(callback)  # a timeout that is due at once sets no timer
+        if not args:
+            cancellation.note_entry(callback)  # a timeout that is due at once sets no timer
         handle = asyncio.Handle(callback, args, self, context)
         self._queue.append((handle, context, callback, args))
         return handle
 
-    def _timer_callback(self, callback: Callable[..., object]) -> Callable[..., object]:
-        if self.frozen:
-            return frozen_cancellations.timer_callback(callback)
-        cancellation.note_entry(callback)
-        return callback
-
     def create_future(self) -> asyncio.Future[Any]:
-        if self.frozen:
-            frozen_cancellations.before_new_work(self)
         return asyncio.Future(loop=self)
 
     def create_task(self, coro: Any, *, name: Any = None, context: Any = None, **_: Any) -> asyncio.Task[Any]:
@@ -184,9 +175,7 @@ class Scheduler(asyncio.AbstractEventLoop):
             coro.close()
             self.refuse("asyncio.as_completed starts coroutines in random order: wrap each in asyncio.create_task")
         kind = _TASK_CLASSES[self.frozen, getattr(coro, "__qualname__", "") == "wait_signal"]
-        if self.frozen:
-            frozen_cancellations.before_new_work(self)
-        elif asyncio.iscoroutine(coro):  # otherwise the task raises TypeError
+        if not self.frozen and asyncio.iscoroutine(coro):  # otherwise the task raises TypeError
             coro = Observed(coro)
         self._created += 1
         context = copy_context() if context is None else context

@@ -1,7 +1,7 @@
-"""Recognizes a call of `asyncio.wait_for`, which starts a task on Python 3.11 and none on later versions.
+"""Recognizes a call of `asyncio.wait_for`, which started a task in the workers of earlier releases on Python 3.11.
 
-Positions count within a task, so the two give a run different journals. A run records which kind it met first,
-and a worker of the other kind numbers its calls in the recorded way.
+Positions count within a task, so their journals differ. A run records which kind of worker it met first, and later
+workers number its calls in that way.
 """
 
 from __future__ import annotations
@@ -14,12 +14,12 @@ from types import FrameType
 from typing import NamedTuple
 
 PATCH = "asyncio.wait_for starts a task"
+_WAIT_FOR = asyncio.wait_for.__code__
 _DEPTH = 7  # frames from here to wait_for, through asyncio.timeout
 
 
 class WaitFor(NamedTuple):
     frame: FrameType
-    starts_task: bool
 
     def is_calling(self) -> bool:
         return any(frame is self.frame for frame in _stack())
@@ -27,16 +27,10 @@ class WaitFor(NamedTuple):
 
 def setting_timer() -> WaitFor | None:
     """The call that the event loop's caller is setting a timer for, unless it waits for an existing future."""
-    codes = [getattr(module.wait_for, "__code__", None) for module in (asyncio, asyncio.tasks)]
-    through_timeout = False
     for frame in islice(_stack(), _DEPTH):
-        if frame.f_code in codes:
-            if asyncio.isfuture(frame.f_locals.get(frame.f_code.co_varnames[0])):
-                return None
-            return WaitFor(frame, starts_task=not through_timeout)
-        if frame.f_globals.get("__name__") == asyncio.timeout.__module__:
-            through_timeout = True
-        elif not str(frame.f_globals.get("__name__")).startswith("kvstore.workflows."):
+        if frame.f_code is _WAIT_FOR:
+            return None if asyncio.isfuture(frame.f_locals[_WAIT_FOR.co_varnames[0]]) else WaitFor(frame)
+        if not str(frame.f_globals.get("__name__")).startswith(("kvstore.workflows.", asyncio.timeout.__module__)):
             break
     return None
 

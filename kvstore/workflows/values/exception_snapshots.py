@@ -14,7 +14,6 @@ from typing import Any, cast
 
 import msgspec
 
-from kvstore.recipes.timeouts import cancellation_of
 from kvstore.runs.limits import ERROR_CHARACTERS_MAX
 from kvstore.workflows.values import snapshots
 from kvstore.workflows.values.hints import package_of
@@ -77,7 +76,7 @@ def cause_of(error: BaseException) -> BaseException | None:
     """A timeout's cause is only the cancellation that carried it out."""
     cause = inner = error.__cause__
     if type(inner) is TimeoutError and type(error) is TimeoutError:
-        inner = cancellation_of(inner)
+        inner = inner.__cause__
     return None if isinstance(error, TimeoutError) and isinstance(inner, asyncio.CancelledError) else cause
 
 

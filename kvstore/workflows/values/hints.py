@@ -10,6 +10,7 @@ import sys
 import types
 import typing
 from abc import ABCMeta
+from annotationlib import Format
 from collections import abc
 from contextlib import suppress
 from datetime import date, datetime, time, timedelta
@@ -63,12 +64,8 @@ class Shape(NamedTuple):
 
 
 def signature(function: abc.Callable[..., Any], *, follow_wrapped: bool = True) -> inspect.Signature:
-    """From Python 3.14 on, annotations are evaluated lazily, and may name what is not defined yet."""
-    if sys.version_info >= (3, 14):
-        from annotationlib import Format
-
-        return inspect.signature(function, follow_wrapped=follow_wrapped, annotation_format=Format.FORWARDREF)
-    return inspect.signature(function, follow_wrapped=follow_wrapped)
+    """An annotation may name what is not defined yet."""
+    return inspect.signature(function, follow_wrapped=follow_wrapped, annotation_format=Format.FORWARDREF)
 
 
 def is_model(kind: Any) -> bool:

@@ -279,7 +279,7 @@ async def test_old_entries_come_from_the_disk(backend: Backend) -> None:
         await put(store, entries=written[at : at + 10])
     await stored(store)
     assert 0 < len(log._cache) < 100
-    assert not gc.is_tracked(log._cache), "there are many such logs, for the collector of cycles to walk through"
+    assert not any(map(gc.is_tracked, log._cache.values())), "the collector of cycles would walk through them all"
     assert log._cache_bytes <= 5_000
     assert list(log.entries(low=1, high=201, bytes_max=1 << 20)) == written
     assert log.term(1) == 1
