@@ -51,11 +51,12 @@ unexport PYTHONDONTWRITEBYTECODE
 help:
 	@sed -n 's/^## //p' Makefile
 
-# Stamp files: the environment is made anew when pyproject.toml changes, since that may ask for another Python.
+# Stamp files: dependencies are reinstalled when pyproject.toml changes. An environment of an older Python is replaced.
+CHECK_VERSION := -c 'import sys; sys.exit("Python 3.15 or newer is needed, this is " + sys.version.split()[0] if sys.version_info < (3, 15) else 0)'
 $(VENV)/installed: pyproject.toml
-	$(PYTHON) -c 'import sys; sys.exit("Python 3.15 or newer is needed, this is " + sys.version.split()[0] if sys.version_info < (3, 15) else 0)'
+	@$(PYTHON) $(CHECK_VERSION)
 	@echo "installing into $(VENV) ..."
-	$(PYTHON) -m venv --clear $(VENV)
+	@$(BIN)/python $(CHECK_VERSION) 2>/dev/null && test -x $(BIN)/pip || $(PYTHON) -m venv --clear $(VENV)
 	$(INSTALL_HERE) '.[etcd]'
 	@touch $@
 
