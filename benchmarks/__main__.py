@@ -1,7 +1,5 @@
 """Run benchmarks and print Markdown tables. A failed subject does not stop the others."""
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import resource
@@ -114,7 +112,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
         began = time.monotonic()
         try:
             run_subject(name, options)
-        except (Exception, BaseExceptionGroup, asyncio.CancelledError, SystemExit):  # all but Ctrl-C
+        except Exception, BaseExceptionGroup, asyncio.CancelledError, SystemExit:  # all but Ctrl-C
             traceback.print_exc()
             failed.append(name)
         outcome = "FAILED" if name in failed else "done"

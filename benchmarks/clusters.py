@@ -1,7 +1,5 @@
 """Starts, shapes and fills the clusters of a subject."""
 
-from __future__ import annotations
-
 import asyncio
 import sys
 import time
@@ -10,7 +8,7 @@ from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 from contextlib import AsyncExitStack, asynccontextmanager, suppress
 from functools import partial
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 from urllib.parse import quote
 
 from benchmarks.etcd import Etcd
@@ -29,8 +27,6 @@ TIMEOUT_SECONDS = 90.0
 POLL_SECONDS = 0.2  # polling costs the nodes time that the measurement would be charged for
 META_SHARD = 1
 FLUSH_AT = 0.4  # of a round of writes, which leaves the flush time to end within it
-
-T = TypeVar("T")
 
 
 def importing(checkout: Path) -> dict[str, str]:
@@ -213,7 +209,7 @@ async def flush(cluster: ProcessCluster, attempts: int = 20) -> None:
     return None
 
 
-async def with_flush(cluster: ProcessCluster, seconds: float, writes: Awaitable[T]) -> T:
+async def with_flush[T](cluster: ProcessCluster, seconds: float, writes: Awaitable[T]) -> T:
     """Make a round of writes contain a flush, and leave none to the next round.
 
     Nodes postpone a flush for longer than a round while writes continue, and start it once they stop. Left alone, a

@@ -1,7 +1,5 @@
 """An etcd cluster, and requests for either store's etcd API."""
 
-from __future__ import annotations
-
 import asyncio
 import re
 import shutil

@@ -7,8 +7,6 @@ Invariant: it ignores the server's flow control, so callers keep less than 48 Ki
 Source: RFC 9113 (frames), RFC 7541 (header compression), gRPC over HTTP/2.
 """
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 import struct

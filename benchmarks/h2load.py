@@ -4,8 +4,6 @@ Invariant: h2load counts a gRPC error as a success, because its HTTP status is 2
            fails unless a full response arrived for each request that it counts.
 """
 
-from __future__ import annotations
-
 import re
 import shutil
 import tempfile

@@ -6,8 +6,6 @@ imports only kvstore's public client.
 Invariant: a failed call, or a get without the full value, fails the sample.
 """
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 import json

@@ -3,8 +3,6 @@
 It speaks the stream protocol and HTTP itself, because the client would back off.
 """
 
-from __future__ import annotations
-
 import asyncio
 import base64
 import os

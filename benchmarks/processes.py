@@ -1,7 +1,5 @@
 """Child processes, their memory and their CPU affinity."""
 
-from __future__ import annotations
-
 import asyncio
 import multiprocessing
 import os
@@ -13,15 +11,13 @@ from collections.abc import Callable, Coroutine, Iterable, Iterator, Mapping, Se
 from concurrent.futures import ProcessPoolExecutor
 from contextlib import contextmanager, suppress
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
 import uvloop
 
 from kvstore.system.child_process import tie_to_parent
 
 KVCTL = "from kvstore.cli.main import kvctl; kvctl(prog_name='kvctl')"
-
-T = TypeVar("T")
 
 
 def memory_mib(pids: Iterable[int]) -> float:
@@ -69,7 +65,7 @@ class SecondProcess(ProcessPoolExecutor):
             child.kill()
         self.shutdown()
 
-    async def call(self, function: Callable[..., Coroutine[Any, Any, T]], *arguments: object) -> T:
+    async def call[T](self, function: Callable[..., Coroutine[Any, Any, T]], *arguments: object) -> T:
         return await asyncio.wrap_future(self.submit(_run, function, *arguments))
 
 
@@ -82,7 +78,7 @@ def _end_with_parent() -> None:
     threading.Thread(target=wait, daemon=True).start()
 
 
-def _run(function: Callable[..., Coroutine[Any, Any, T]], *arguments: object) -> T:
+def _run[T](function: Callable[..., Coroutine[Any, Any, T]], *arguments: object) -> T:
     return uvloop.run(function(*arguments))
 
 

@@ -3,8 +3,6 @@
 Invariant: the text between a subject's markers is a function of its stored result.
 """
 
-from __future__ import annotations
-
 import os
 import platform
 import re

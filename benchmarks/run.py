@@ -1,19 +1,14 @@
 """The sizes of one subject's run, and rounds that alternate between the things compared."""
 
-from __future__ import annotations
-
 import argparse
 import tempfile
 from collections.abc import Awaitable, Callable, Mapping
 from dataclasses import dataclass
 from pathlib import Path
-from typing import TypeVar
 
 ROOT = Path(__file__).resolve().parents[1]
 WRITE_SECONDS = 5.0  # long enough to contain a flush
 READ_SECONDS = 1.25
-
-T = TypeVar("T")
 
 
 @dataclass(frozen=True)
@@ -44,7 +39,9 @@ class Run:
     def new_folder(self) -> Path:
         return Path(tempfile.mkdtemp(dir=self.folder))
 
-    async def alternate(self, sides: Mapping[str, Callable[[], Awaitable[T]]], rounds: int = 0) -> dict[str, list[T]]:
+    async def alternate[T](
+        self, sides: Mapping[str, Callable[[], Awaitable[T]]], rounds: int = 0
+    ) -> dict[str, list[T]]:
         """Sample every side once per round. The order reverses each round, because a machine's speed drifts."""
         samples: dict[str, list[T]] = {name: [] for name in sides}
         for number in range(rounds or self.rounds):

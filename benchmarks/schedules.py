@@ -3,8 +3,6 @@
 It creates and deletes schedules in the default keyspace, so point it at a cluster that holds nothing else.
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import gc

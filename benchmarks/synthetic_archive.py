@@ -8,8 +8,6 @@ Invariant: this file imports only what release 0.4.0 has too, and nothing of the
 Invariant: the manifests are valid and linked. The time that the store itself takes is not counted.
 """
 
-from __future__ import annotations
-
 import inspect
 import io
 import os

@@ -1,7 +1,5 @@
 """A process pool for simulations, whose workers exit with their parent."""
 
-from __future__ import annotations
-
 import contextlib
 import multiprocessing
 import os

@@ -1,7 +1,5 @@
 """Finds where a task waits, for the report of a program or a test that hangs."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Iterator
 from types import FrameType

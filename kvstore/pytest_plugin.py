@@ -10,8 +10,6 @@
 Invariant: only the fixtures import the store, so pytest starts on platforms where a node cannot run.
 """
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator, Iterator
 from typing import TYPE_CHECKING
 

@@ -8,8 +8,6 @@ Invariant: a demoted voter stays in the outgoing half (`learners_next`) until th
 Paper: 6. Thesis: 4.1-4.3.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from dataclasses import replace
 

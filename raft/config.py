@@ -3,8 +3,6 @@
 Invariant: heartbeat_ticks < election_ticks, or followers would time out between heartbeats.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 from raft.types import NO_REPLICA

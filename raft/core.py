@@ -10,8 +10,6 @@ Invariant: no message is self-addressed. The replica's own vote and entries coun
 Paper: figure 2, section 5. Thesis: 3.4, 9.6.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Sequence
 from random import Random

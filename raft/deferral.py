@@ -9,8 +9,6 @@ Invariant: it ends at a membership change, so an append that holds a change repo
 Invariant: it ends once an entry has waited a whole tick for its commit, so progress does not depend on the driver.
 """
 
-from __future__ import annotations
-
 from raft.log import RaftLog
 from raft.progress import Progress, ProgressState
 

@@ -11,8 +11,6 @@ Invariant: only voters in the candidate's configuration count. Any replica respo
 Paper: 5.2, 5.4.1. Thesis: 3.4, 4.2.3, 9.6.
 """
 
-from __future__ import annotations
-
 from raft.core import Core
 from raft.quorum import VoteResult
 from raft.types import NO_REPLICA, Message, MessageType, Role

@@ -1,7 +1,5 @@
 """Errors of the Raft core. Each is raised before any state changes."""
 
-from __future__ import annotations
-
 
 class RaftError(Exception):
     """Base class of errors that reject a call."""

@@ -9,8 +9,6 @@ Invariant: a leader whose log contradicts the committed entries is ignored for t
 Paper: 5.3, 7. Thesis: 3.5, 5, 6.4, 6.4.1.
 """
 
-from __future__ import annotations
-
 from raft.core import Core
 from raft.election import maybe_campaign
 from raft.errors import LogDiverged, LogLost, StepRefused

@@ -5,8 +5,6 @@ The limits of `Config` hold per group and always let one entry pass, so they add
 Invariant: the gate only delays batches, so it cannot affect safety. Heartbeats and empty appends always pass.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 Admit = Callable[[int, int], bool]

@@ -12,8 +12,6 @@ Invariant: voting rules are unchanged, so sleep can only cost time. Any awake re
            which wakes the others.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection
 
 from raft.core import Core

@@ -8,8 +8,6 @@ Invariant: window <= messages_max. A rejected append halves the window, down to 
 Thesis: 10.2.1 (pipelining).
 """
 
-from __future__ import annotations
-
 from collections import deque
 
 WINDOW_MIN = 4

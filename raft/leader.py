@@ -10,8 +10,6 @@ Invariant: the lease is not used during a transfer, or for the rest of a term in
 Paper: 5.3, 5.4, 6, 8. Thesis: 3.10, 4, 6.4, 10.2.1.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection
 
 from raft.confchange import apply_change, encode_change, is_joint

@@ -8,8 +8,6 @@ Invariant: it lasts 80% of the minimum election timeout; the rest allows for clo
 Thesis: 6.4.1.
 """
 
-from __future__ import annotations
-
 from collections import deque
 
 from raft.config import Config

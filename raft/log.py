@@ -7,8 +7,6 @@ Invariant: terms never decrease along the log, which allows binary search.
 Paper: 5.3. Thesis: 3.5, 10.2.1.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_right
 from collections import deque
 from collections.abc import Sequence
@@ -84,7 +82,7 @@ class RaftLog:
         """The log has an entry with this index and term (or knows that it had: at first_index - 1)."""
         try:
             return self.term(index) == term
-        except (LogCompacted, LogUnavailable):
+        except LogCompacted, LogUnavailable:
             return False
 
     def contradicts(self, *, index: int, term: int) -> bool:

@@ -10,8 +10,6 @@ Invariant: `match` never decreases within a term, unless the peer reports lost e
 Paper: 5.3. Thesis: 10.2.1.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from enum import IntEnum
 

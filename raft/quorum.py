@@ -6,8 +6,6 @@ Invariant: an empty configuration agrees to everything, so a joint one with an e
 Paper: 6. Thesis: 4.3.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping
 from enum import IntEnum
 

@@ -7,8 +7,6 @@ Invariant: acks return in Ready order. A Ready has an ack if it has state to per
 Thesis: 3.8, 10.2.1.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Collection, Sequence
 from random import Random

@@ -7,8 +7,6 @@ Invariant: a response confirms its round and all earlier rounds of the same term
 Thesis: 6.4.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from dataclasses import dataclass, field
 

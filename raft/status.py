@@ -1,7 +1,5 @@
 """A point-in-time copy of a replica's status, for operators and tests."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field
 
 from raft.progress import Progress, ProgressState

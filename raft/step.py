@@ -7,8 +7,6 @@ Invariant: a lower term changes nothing. The sender is notified of the current t
 Paper: 5.1. Thesis: 4.2.3, 9.6.
 """
 
-from __future__ import annotations
-
 from raft import election, follower, hibernation, leader
 from raft.core import Core
 from raft.errors import StepRefused

@@ -4,8 +4,6 @@ The driver performs the writes that `Ready` requests. The core holds entries unt
 (`raft/unstable.py`), so storage need not expose them earlier.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import replace
 from typing import Protocol

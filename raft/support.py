@@ -9,8 +9,6 @@ Invariant: while an epoch lasts, every replica that reported it is still in the 
 Invariant: each process starts at a random epoch, so epochs are not reused.
 """
 
-from __future__ import annotations
-
 from random import Random
 
 EPOCH_BITS = 62

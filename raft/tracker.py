@@ -6,8 +6,6 @@ Invariant: only voters count for commits, elections, reads, leases and quorum ch
 Paper: 6. Thesis: 4.2-4.3.
 """
 
-from __future__ import annotations
-
 from raft.inflights import Inflights
 from raft.progress import Progress, ProgressState
 from raft.quorum import VoteResult, joint_index, joint_vote

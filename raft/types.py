@@ -5,8 +5,6 @@ Frequently allocated types are msgspec Structs, which are faster to create than 
 Invariant: a value is never modified after it is passed to `step` or returned in a `Ready`.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field
 from enum import IntEnum
 

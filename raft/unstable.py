@@ -8,8 +8,6 @@ Invariant: the entries already returned in a Ready are a prefix of the tail. The
 Thesis: 3.8, 10.2.1.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from raft.types import Entry, SnapshotMeta

@@ -3,8 +3,6 @@
 A file runs on one worker, so that its module-scoped fixtures, some of them expensive, are built once.
 """
 
-from __future__ import annotations
-
 import gc
 import os
 import signal

@@ -1,7 +1,5 @@
 """Measures work in executed lines of Python, which, unlike seconds, is the same on every machine."""
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Iterator
 from contextlib import contextmanager

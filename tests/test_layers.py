@@ -3,8 +3,6 @@
 Imports, including those inside functions, are read from the source with ast.
 """
 
-from __future__ import annotations
-
 import ast
 import functools
 import graphlib
@@ -54,9 +52,7 @@ LAYERS = (
 SHARED = ("kvstore.base", "kvstore.operations", "kvstore.wire")
 ONLY_BASE = ("kvstore.client",)
 """The client must work without the server's components: it depends only on the wire protocol."""
-PURE_STDLIB = frozenset(
-    {"__future__", "bisect", "collections", "dataclasses", "enum", "itertools", "random", "struct", "typing"}
-)
+PURE_STDLIB = frozenset({"bisect", "collections", "dataclasses", "enum", "itertools", "random", "struct", "typing"})
 """What raft/ may import: no clock, no I/O, no threads, no codec."""
 PURE_VALUES = {"msgspec": {"Struct"}}
 """Third-party names that raft/ may import: the base class of its value types (raft/types), which is not a codec."""

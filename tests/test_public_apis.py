@@ -3,8 +3,6 @@
 The exception is one module, whose own test checks each such name.
 """
 
-from __future__ import annotations
-
 import ast
 import importlib
 import inspect

@@ -3,8 +3,6 @@
 Source of the idea: TigerBeetle's tidy.zig.
 """
 
-from __future__ import annotations
-
 import ast
 import re
 from collections.abc import Iterator

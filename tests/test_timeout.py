@@ -1,7 +1,5 @@
 """The suite's time limit must fail a test that hangs in an event loop."""
 
-from __future__ import annotations
-
 import asyncio
 import signal
 from collections.abc import Callable

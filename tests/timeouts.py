@@ -1,7 +1,5 @@
 """Makes pytest-timeout end every hang, including those in an event loop and in the cleanup after a failure."""
 
-from __future__ import annotations
-
 import asyncio
 import signal
 from collections import Counter

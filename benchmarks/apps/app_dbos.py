@@ -5,8 +5,6 @@ Callers invoke the workflow directly in threads, which avoids DBOS's queues and 
 
 # mypy: allow-untyped-decorators, disable-error-code="import-not-found"
 
-from __future__ import annotations
-
 import asyncio
 import os
 import sys

@@ -5,8 +5,6 @@ strict   the worker is strict
 models   the steps pass on a pydantic model instead of an integer
 """
 
-from __future__ import annotations
-
 import sys
 from datetime import timedelta
 from typing import Any

@@ -1,7 +1,5 @@
 """A kvstore worker whose workflows let one run per key pass, and keep the others waiting."""
 
-from __future__ import annotations
-
 import sys
 from datetime import timedelta
 

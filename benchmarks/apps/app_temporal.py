@@ -5,8 +5,6 @@ Local activities, eager start and no sandbox favor Temporal: the three steps are
 
 # mypy: allow-untyped-decorators, disable-error-code="import-not-found"
 
-from __future__ import annotations
-
 import asyncio
 import sys
 from datetime import timedelta

@@ -3,8 +3,6 @@
 A process prints its version when it is ready, then answers each JSON line on stdin with one on stdout.
 """
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 import json

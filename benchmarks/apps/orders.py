@@ -1,7 +1,5 @@
 """The three-step workflow, with steps that take and return a nested pydantic model."""
 
-from __future__ import annotations
-
 from decimal import Decimal
 
 from pydantic import BaseModel

@@ -3,8 +3,6 @@
 Invariant: servers listen on loopback only, and every process ends with its context.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import json

@@ -3,8 +3,6 @@
 The exit code is 0 if every count is within 2% of its figure, 1 if not, and 2 if there is no verdict.
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import signal
@@ -69,7 +67,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
     except (budget.BudgetError, MeterError) as error:
         print(f"error: {error}", file=sys.stderr)
         return NO_VERDICT
-    except (KeyboardInterrupt, asyncio.CancelledError):
+    except KeyboardInterrupt, asyncio.CancelledError:
         return INTERRUPTED
 
 

@@ -6,8 +6,6 @@ Invariant: a figure rises, or appears, only with a reason, which stays in the fi
 Invariant: figures are compared only on the Python version that counted them. Its patch releases count alike.
 """
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Collection, Mapping
 from enum import StrEnum

@@ -4,8 +4,6 @@ Invariant: it does nothing before its clock is frozen, and an exception in any t
 Invariant: only the event loop's thread counts. A worker's watchdog thread wakes in real time.
 """
 
-from __future__ import annotations
-
 import asyncio
 import random
 import sys

@@ -5,8 +5,6 @@ Invariant: once frozen, such pauses and the callbacks of other threads wait for 
            sees events in the same order, however fast a thread or the disk is.
 """
 
-from __future__ import annotations
-
 import asyncio
 import signal
 import time

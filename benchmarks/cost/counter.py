@@ -4,8 +4,6 @@ Invariant: only the source files of a checkout's PACKAGES count. The standard li
            do not, so none of their releases changes a count.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Callable
 from pathlib import Path

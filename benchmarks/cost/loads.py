@@ -4,8 +4,6 @@ Invariant: a load sends the same requests in every run.
 Invariant: every response is checked, and native writes are read back, so that a failure cannot count as cheap.
 """
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 import random

@@ -4,8 +4,6 @@ Invariant: one process runs at a time. Its turn ends when all of its threads sle
 Invariant: real time only limits how long the meter waits before it gives up. It never ends a turn.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 import os
@@ -66,7 +64,7 @@ class Process:
                 if b"\nState:\tS" not in status:
                     return None
                 switches.append(status[status.index(b"\nvoluntary_ctxt_switches") :])
-        except (FileNotFoundError, ProcessLookupError):  # a thread has ended, or the process, which `ask` reports
+        except FileNotFoundError, ProcessLookupError:  # a thread has ended, or the process, which `ask` reports
             return [] if self._reader.at_eof() else None
         return switches
 

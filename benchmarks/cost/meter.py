@@ -4,8 +4,6 @@ Invariant: no key is written before the freeze, so the stores hold the same data
 Invariant: a row's count does not depend on the selection. The loads before it in its cluster run, but are not counted.
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 import sys

@@ -3,8 +3,6 @@
 Invariant: the only patch to the product is around `HostDriver.__init__`. If a name used here moves, the meter fails.
 """
 
-from __future__ import annotations
-
 import threading
 from typing import Any
 

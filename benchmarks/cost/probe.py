@@ -4,8 +4,6 @@ Invariant: any order holds the event loop until the order `run`, which alone get
 Invariant: the process refuses to start with another checkout's code than the one that it was asked to measure.
 """
 
-from __future__ import annotations
-
 import asyncio
 import gc
 import importlib

@@ -3,8 +3,6 @@
 Invariant: each row that does not pass gets the functions that changed most in its direction, and what to do next.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 
 from benchmarks.cost.budget import LISTED_SHARE_MIN, TOLERANCE, Counts, Figure, Figures, Verdict, judge, total

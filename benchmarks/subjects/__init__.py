@@ -1,7 +1,5 @@
 """What the runner can measure, in the order of each page of results. Each subject starts its own clusters."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass

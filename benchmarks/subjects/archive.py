@@ -3,8 +3,6 @@
 Invariant: a figure counts only if the archive holds the cuts that it is about, since a follower only logs its failures.
 """
 
-from __future__ import annotations
-
 import asyncio
 import math
 import os

@@ -1,7 +1,5 @@
 """What bulk writes cost: the delay of other callers' gets, their own rate, and the bytes that reach the disk."""
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 import random

@@ -3,8 +3,6 @@
 Invariant: gets are timed only while the heavy work runs, and a failed call of either kind fails the subject.
 """
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 import random

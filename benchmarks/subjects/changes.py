@@ -1,7 +1,5 @@
 """What failover, splits, membership changes and backups take, and what they cost a steady writer."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import random

@@ -3,8 +3,6 @@
 Invariant: every measured run finds cached bytecode, as an installed package does.
 """
 
-from __future__ import annotations
-
 import resource
 import sys
 from functools import partial

@@ -3,8 +3,6 @@
 Invariant: the subject fails unless the delete takes one revision and the watcher gets every event.
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 import time

@@ -1,7 +1,5 @@
 """Elections that no fault caused, beside a release that waits for the whole election timeout."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator
 from contextlib import AsyncExitStack, asynccontextmanager, closing, suppress

@@ -3,8 +3,6 @@
 Invariant: a round counts only if its responses are right, and each Txn raised the revision.
 """
 
-from __future__ import annotations
-
 import random
 import time
 from collections.abc import Awaitable, Callable, Sequence

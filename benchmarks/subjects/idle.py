@@ -1,7 +1,5 @@
 """CPU and memory of clusters that get no requests."""
 
-from __future__ import annotations
-
 import asyncio
 import sys
 from collections.abc import Sequence

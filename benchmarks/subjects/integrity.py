@@ -6,8 +6,6 @@ Invariant: a throughput round reads no key from a memtable or the record cache. 
 Invariant: the subject fails if an answer is wrong, a node reports damage, or the scrub did not run when it should.
 """
 
-from __future__ import annotations
-
 import asyncio
 import random
 import re

@@ -3,8 +3,6 @@
 Invariant: the subject fails unless the delete finds every key that was loaded.
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 import shutil

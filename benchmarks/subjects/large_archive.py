@@ -3,8 +3,6 @@
 Invariant: a figure counts only if the task deleted, listed or began to read what the archive's shape implies.
 """
 
-from __future__ import annotations
-
 import asyncio
 import sys
 import time

@@ -1,7 +1,5 @@
 """CPU and memory while workflow runs wait for a concurrency or rate limit."""
 
-from __future__ import annotations
-
 import asyncio
 import sys
 import time

@@ -4,8 +4,6 @@ Invariant: every node's memory is sampled from its start to the end of the load.
            exits, fails the subject.
 """
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 import random
@@ -151,7 +149,7 @@ async def _repeat(write: Callable[[], Awaitable[object]], done: Counter[str], na
         try:
             await write()
             done[name] += 1
-        except (GrpcError, aiohttp.ClientError):
+        except GrpcError, aiohttp.ClientError:
             await asyncio.sleep(0.01)
 
 

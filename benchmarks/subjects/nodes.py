@@ -4,8 +4,6 @@ All nodes share this machine's cores, so total throughput says nothing. Operatio
 estimate what the cluster could serve if each node had a core of its own.
 """
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import AsyncExitStack
 from functools import partial

@@ -1,7 +1,5 @@
 """Goodput when callers offer ten times what the nodes can do, and what that costs lease holders."""
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 import random

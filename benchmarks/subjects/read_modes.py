@@ -1,7 +1,5 @@
 """What `--read-mode lease` saves on a get, beside the default."""
 
-from __future__ import annotations
-
 from functools import partial
 
 from benchmarks import clusters

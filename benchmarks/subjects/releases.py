@@ -3,8 +3,6 @@
 Invariant: each release runs its own nodes and its own kvctl, and a round with an error fails the subject.
 """
 
-from __future__ import annotations
-
 import json
 from collections.abc import Awaitable, Callable
 from contextlib import AsyncExitStack

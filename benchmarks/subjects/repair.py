@@ -3,8 +3,6 @@
 Snapshots are limited to a low rate, so that each sender's bandwidth decides the time, and not the shared cores.
 """
 
-from __future__ import annotations
-
 import os
 import time
 from pathlib import Path

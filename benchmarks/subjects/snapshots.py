@@ -3,8 +3,6 @@
 Invariant: etcd writes the file that is imported, and a figure counts only if its result holds every key.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 import os
@@ -177,5 +175,5 @@ def _family_mib(pid: int) -> float:
     """The memory of a process and its descendants."""
     try:
         return memory_mib([pid]) + sum(map(_family_mib, _children(pid)))
-    except (FileNotFoundError, ProcessLookupError):  # it has ended
+    except FileNotFoundError, ProcessLookupError:  # it has ended
         return 0.0

@@ -3,8 +3,6 @@
 Each minute's sample goes to standard error at once, so that an interrupted run still shows something.
 """
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 import random

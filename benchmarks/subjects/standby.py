@@ -3,8 +3,6 @@
 Invariant: a figure counts only if the promoted cluster has every key.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 import os

@@ -1,7 +1,5 @@
 """The time from a step's `emit` to its reader, beside a put, and the rate of small values."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 

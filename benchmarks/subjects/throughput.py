@@ -1,7 +1,5 @@
 """Closed-loop throughput and latency: beside etcd, and beside other configurations and commits of kvstore."""
 
-from __future__ import annotations
-
 import json
 import sys
 from contextlib import AsyncExitStack

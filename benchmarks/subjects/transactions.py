@@ -1,7 +1,5 @@
 """Commit latency, contended transactions, lock handovers beside etcd, and leases during a failover."""
 
-from __future__ import annotations
-
 import asyncio
 import random
 import time

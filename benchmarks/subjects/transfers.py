@@ -4,8 +4,6 @@ Invariant: each release runs its own nodes and its own kvctl, on the same files.
 Invariant: a step counts only if it leaves the right number of keys.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 import os

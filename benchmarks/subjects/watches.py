@@ -3,8 +3,6 @@
 Invariant: a sample fails unless exactly the expected number of events arrives.
 """
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections.abc import AsyncIterator, Awaitable, Callable, Sequence

@@ -1,7 +1,5 @@
 """The throughput of queued workflow runs: beside an earlier release, and with and without `strict`."""
 
-from __future__ import annotations
-
 import sys
 import time
 from functools import partial

@@ -1,7 +1,5 @@
 """Three-step workflows on kvstore and, if their programs are given, on Temporal and DBOS."""
 
-from __future__ import annotations
-
 import sys
 import time
 from contextlib import AsyncExitStack

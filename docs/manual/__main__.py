@@ -1,7 +1,5 @@
 """`python -m docs.manual` builds the site into site/. A broken link fails the build."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """The client reference: signatures and docstrings of what `kvstore.client` exports."""
 
-from __future__ import annotations
-
 import inspect
 import re
 from collections.abc import Iterator
@@ -66,7 +64,7 @@ def _signature(found: Any) -> str:
     """Format a signature without `self`, with one parameter per line if it is long."""
     try:
         signature = inspect.signature(found)
-    except (TypeError, ValueError):
+    except TypeError, ValueError:
         return "(...)"
     parameters = [one for one in signature.parameters.values() if one.name != "self"]
     text = _ANNOTATION.sub(r"\1\2", str(signature.replace(parameters=parameters)))

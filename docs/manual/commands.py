@@ -1,7 +1,5 @@
 """The command reference: the `--help` output of every command."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 import click

@@ -1,7 +1,5 @@
 """The configuration reference: node settings, cluster settings, limits and error codes."""
 
-from __future__ import annotations
-
 import ast
 import inspect
 from dataclasses import fields

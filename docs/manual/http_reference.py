@@ -1,7 +1,5 @@
 """The HTTP reference: every operation of the OpenAPI document, as a page."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import Any
 

@@ -6,8 +6,6 @@ module lists one family of bugs. To add a bug, add a Bug to its family's BUGS.
 Invariant: a bug counts as found only if the same seed passes without it.
 """
 
-from __future__ import annotations
-
 from jepsen.bugs import (
     archives,
     bystanders,

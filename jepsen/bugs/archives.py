@@ -1,7 +1,5 @@
 """Bugs that make an archived cut differ from the keyspace, or an archive seem better than it is."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 from jepsen.bugs.bug import Bug, Store

@@ -5,8 +5,6 @@ Invariant: a scenario's own patches (`ground`, such as early log compaction) app
     safe: without the bug, every seed passes.
 """
 
-from __future__ import annotations
-
 import asyncio
 import dataclasses
 import shutil

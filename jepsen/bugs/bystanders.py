@@ -1,7 +1,5 @@
 """Bugs by which one caller's heavy work harms another."""
 
-from __future__ import annotations
-
 from jepsen.bugs.bug import Bug, Store
 from jepsen.bugs.patch import Constant, Edit
 

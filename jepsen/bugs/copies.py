@@ -1,7 +1,5 @@
 """Bugs that take a copied, rolled-back or emptied directory for a good one, or a good one for lost."""
 
-from __future__ import annotations
-
 from jepsen.bugs.bug import Bug, Rounds, Store
 from jepsen.bugs.patch import Constant, Edit
 from jepsen.damage.copy_plans import Fault, Occasion

@@ -1,7 +1,5 @@
 """Bugs that let a damaged page lose data: in reads, in copies and in the repair."""
 
-from __future__ import annotations
-
 from jepsen.bugs.bug import Bug, Store
 from jepsen.bugs.patch import Constant, Edit
 from jepsen.bugs.storage import NO_LOG

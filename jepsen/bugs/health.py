@@ -1,7 +1,5 @@
 """Bugs that let an unhealthy node hold back the healthy ones."""
 
-from __future__ import annotations
-
 from jepsen.bugs.bug import Bug, Store
 from jepsen.bugs.patch import Edit
 

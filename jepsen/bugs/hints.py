@@ -3,8 +3,6 @@
 Any change in the use of randomness can invalidate a saved seed, and `jepsen bugs --stale --save` then renews it.
 """
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import msgspec

@@ -6,8 +6,6 @@ Invariant: a fragment that does not occur exactly once raises StalePatch; update
 Invariant: a patch affects only this process and is undone when its context exits.
 """
 
-from __future__ import annotations
-
 import importlib
 import inspect
 import linecache
@@ -76,7 +74,7 @@ class Edit:
         file_name = f"<broken {self.where} {zlib.crc32(broken.encode()):x}>"
         # Register the source for tracebacks and for later edits of the same function.
         linecache.cache[file_name] = (len(broken), None, broken.splitlines(keepends=True), file_name)
-        code = compile(broken, file_name, "exec", annotations.compiler_flag)
+        code = compile(broken, file_name, "exec")
         names: dict[str, object] = {}
         exec(code, module.__dict__, names)
         return names[function.__name__]

@@ -1,7 +1,5 @@
 """Bugs in elections, log replication and quorums."""
 
-from __future__ import annotations
-
 from jepsen.bugs.bug import Bug, RaftAlone, Store
 from jepsen.bugs.patch import Edit
 

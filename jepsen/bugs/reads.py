@@ -1,7 +1,5 @@
 """Bugs that cause stale reads."""
 
-from __future__ import annotations
-
 from jepsen.bugs.bug import Bug, RaftAlone, Store
 from jepsen.bugs.patch import Edit
 

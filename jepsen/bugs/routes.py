@@ -1,7 +1,5 @@
 """Bugs in code that only the etcd API, `SyncClient` or keep-alive REST reaches."""
 
-from __future__ import annotations
-
 from jepsen.bugs.bug import Bug, Store
 from jepsen.bugs.patch import Edit
 from jepsen.bugs.sessions import RESETS

@@ -4,8 +4,6 @@ Invariant: results are examined in seed order, so the outcome does not depend on
 Invariant: a failure counts only if the same seed passes without the bug.
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable, Iterable, Iterator
 from concurrent.futures import Executor, Future

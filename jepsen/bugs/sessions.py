@@ -1,7 +1,5 @@
 """Bugs that make a retried write apply twice."""
 
-from __future__ import annotations
-
 from jepsen.bugs.bug import Bug, Store
 from jepsen.bugs.patch import Edit
 from jepsen.bugs.storage import SMALL_LOG

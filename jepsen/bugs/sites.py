@@ -1,7 +1,5 @@
 """Bugs that make a promoted standby differ from what its clients were promised."""
 
-from __future__ import annotations
-
 from jepsen.bugs.bug import Bug, TwoSites
 from jepsen.bugs.patch import Edit
 

@@ -1,7 +1,5 @@
 """Bugs in shard splits and in routing after a split."""
 
-from __future__ import annotations
-
 from jepsen.bugs.bug import Bug, Store
 from jepsen.bugs.patch import Edit
 

@@ -1,7 +1,5 @@
 """Bugs in the crash safety of the log, flushes and snapshots."""
 
-from __future__ import annotations
-
 from jepsen.bugs.bug import Bug, Store
 from jepsen.bugs.patch import Constant, Edit
 

@@ -1,7 +1,5 @@
 """Bugs in two-phase commits, locks and leases."""
 
-from __future__ import annotations
-
 from jepsen.bugs.bug import Bug, Store
 from jepsen.bugs.patch import Edit
 

@@ -8,8 +8,6 @@ original.
 Invariant: `core` is illegal both on its own and under any outcome of the other operations. Both are rechecked.
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import Sequence
 from dataclasses import dataclass, field

@@ -3,8 +3,6 @@
 Invariant: of the rows from `Cluster.shards`, only those reported by the shard's own leader are checked.
 """
 
-from __future__ import annotations
-
 from base64 import b64decode
 from collections.abc import Iterator, Mapping, Sequence
 from typing import Any

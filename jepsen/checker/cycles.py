@@ -12,8 +12,6 @@ Invariant: every edge of a reported cycle is in the graph, and the edges determi
 Sources: Adya 1999; Kingsbury & Alvaro (Elle) 2020; Tarjan 1972.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Collection, Iterator
 from dataclasses import dataclass, field

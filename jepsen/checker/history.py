@@ -10,8 +10,6 @@ Invariant: a process has at most one open operation and emits nothing after an u
 Invariant: values are hashable (lists become tuples), so that models can keep them in their state.
 """
 
-from __future__ import annotations
-
 from collections.abc import Hashable, Iterable
 from dataclasses import dataclass, field
 from enum import Enum

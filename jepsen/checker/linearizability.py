@@ -6,8 +6,6 @@ Invariant: the verdict does not depend on the order of the parts. Small parts go
     it.
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import Hashable
 from dataclasses import dataclass, field

@@ -15,8 +15,6 @@ Invariant: every violation shows as one of these anomalies, unless the affected 
 Source: Kingsbury & Alvaro, Elle: Inferring Isolation Anomalies from Experimental Observations, 2020.
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import Iterator
 from dataclasses import dataclass, field

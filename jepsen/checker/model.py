@@ -20,8 +20,6 @@ Invariant: an operation with an unknown outcome is legal only where it takes eff
 Invariant: optional methods never change a verdict. Tests compare each model with brute force.
 """
 
-from __future__ import annotations
-
 from collections.abc import Hashable, Sequence
 from dataclasses import dataclass, replace
 

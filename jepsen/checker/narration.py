@@ -1,7 +1,5 @@
 """Formats operations, verdicts and counterexamples as text."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 from jepsen.checker.counterexample import Counterexample

@@ -6,8 +6,6 @@ Invariant: the page is self-contained and makes no network requests.
 Invariant: history data is embedded as JSON with `<` escaped, and is displayed only as text.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Sequence
 from importlib import resources

@@ -22,8 +22,6 @@ equally short path whose first step reaches a visited or dominated configuration
 Sources: Wing & Gong 1993; Lowe 2017; Horn & Kroening 2015.
 """
 
-from __future__ import annotations
-
 import sys
 import time
 from bisect import bisect_left

@@ -12,8 +12,6 @@ An element is *known* once its add is acknowledged or a read has returned it.
 Source: jepsen.checker/set-full.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Iterator
 from dataclasses import dataclass, field

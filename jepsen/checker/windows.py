@@ -8,8 +8,6 @@ Invariant: each open operation has its own bit, reused only after it returns, so
 Invariant: windows are computed lazily, so a search that fails early stays cheap.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_left, insort
 from collections.abc import Sequence
 from dataclasses import dataclass, field

@@ -5,8 +5,6 @@ Invariant: a finished command prints one JSON object as its last line. The exit 
 Invariant: subcommands are imported on demand, so `check` does not load the store.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 import click

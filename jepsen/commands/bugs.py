@@ -1,7 +1,5 @@
 """`python -m jepsen bugs`: plants known bugs one at a time and finds the first seed that exposes each."""
 
-from __future__ import annotations
-
 import sys
 import time
 from concurrent.futures import Executor, Future

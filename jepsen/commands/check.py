@@ -1,7 +1,5 @@
 """`python -m jepsen check FILE`: checks a recorded history."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from pathlib import Path
 

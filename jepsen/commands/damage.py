@@ -1,7 +1,5 @@
 """`python -m jepsen damage`: damages one node's files at a time, and checks the answers, the copies and the repair."""
 
-from __future__ import annotations
-
 import asyncio
 import random
 import signal

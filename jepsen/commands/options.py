@@ -1,16 +1,13 @@
 """Option types, help text and exit codes shared by the subcommands."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
-from typing import Any, TypeVar
+from typing import Any
 
 import click
 
 from jepsen.faults import catalogue
 
 EXIT_CODES = {True: 0, False: 1, None: 2}
-F = TypeVar("F", bound=Callable[..., Any])
 
 
 class Names(click.ParamType[tuple[str, ...]]):
@@ -45,7 +42,7 @@ def fault_help(injector: catalogue.Injector) -> str:
     return f"\b\nFaults:\n{rows}\n\nGroups: all (except {left_out}); none; {members}."
 
 
-def permanent_option(injector: catalogue.Injector) -> Callable[[F], F]:
+def permanent_option[F: Callable[..., Any]](injector: catalogue.Injector) -> Callable[[F], F]:
     names = catalogue.permanent(injector)
     return click.option(
         "--permanent", type=Names(names, {"all": names, "none": ()}), default="none", show_default=True,

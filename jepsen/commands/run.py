@@ -1,7 +1,5 @@
 """`python -m jepsen run`: injects faults into real processes and checks the clients' histories."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import random

@@ -1,7 +1,5 @@
 """`python -m jepsen simulate`: runs seeds on virtual time, then shrinks and saves those that fail."""
 
-from __future__ import annotations
-
 import re
 import time
 from collections import Counter

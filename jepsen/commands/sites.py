@@ -1,7 +1,5 @@
 """`python -m jepsen sites`."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import random

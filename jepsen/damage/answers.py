@@ -4,8 +4,6 @@ Invariant: no write runs during a check, so each answer has one correct value.
 Invariant: the client must get an answer. A request sent to one node may fail, since that node may be the damaged one.
 """
 
-from __future__ import annotations
-
 import asyncio
 import random
 import time
@@ -13,7 +11,7 @@ from base64 import b64decode
 from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
 from functools import partial
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 from urllib.parse import quote
 
 from jepsen.damage.cluster import SupervisedCluster
@@ -31,10 +29,8 @@ NODE_TIMEOUT_MS = 1_000
 SHOWN_CHARACTERS = 100
 _STORED_PREFIX_BYTES = 5  # "d" and the keyspace's number
 
-K = TypeVar("K")
 
-
-def compare(
+def compare[K](
     what: str, found: Mapping[K, Any], expected: Mapping[K, Any], wrong: Outcome = Outcome.WRONG_ANSWER
 ) -> None:
     """Raises RoundFailed. A missing entry equals None."""
@@ -43,7 +39,7 @@ def compare(
         raise RoundFailed(wrong, f"{what}: {len(keys)} differ; for {key} it gave {got}, not {right}")
 
 
-async def _each(keys: Sequence[K], ask: Callable[[K], Awaitable[Any]]) -> dict[K, Any]:
+async def _each[K](keys: Sequence[K], ask: Callable[[K], Awaitable[Any]]) -> dict[K, Any]:
     """Ask about all keys at once. An error is raised only when no request is left running."""
     results = await asyncio.gather(*map(ask, keys), return_exceptions=True)
     for result in results:

@@ -1,7 +1,5 @@
 """The unit of damage: a page of an LMDB file, or a block of the journal."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field
 from enum import StrEnum
 

@@ -4,8 +4,6 @@ Invariant: every round has a result. After a failure the cluster's logs and file
 Invariant: all rounds on a cluster damage the same node, so damage that went unnoticed never adds up to two bad disks.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import dataclasses

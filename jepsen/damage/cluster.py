@@ -4,8 +4,6 @@ Invariant: the supervisor does nothing else. No member is removed, and no file i
 Invariant: every exit that was not asked for is in `exits`.
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 import signal

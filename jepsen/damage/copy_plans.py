@@ -1,7 +1,5 @@
 """The plan of a round of copy_rounds.py."""
 
-from __future__ import annotations
-
 import random
 from collections.abc import Sequence
 from dataclasses import dataclass

@@ -6,8 +6,6 @@ Invariant: only a rollback of a majority may lose a write, and only one that fol
            has such a write must keep it in a directory that it has set aside.
 """
 
-from __future__ import annotations
-
 import asyncio
 import random
 import shutil

@@ -6,8 +6,6 @@ Invariant: the file is changed in place, so a running node sees it. Pause the no
            may be out of use by the time it is written.
 """
 
-from __future__ import annotations
-
 import os
 import random
 import signal

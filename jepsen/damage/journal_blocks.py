@@ -3,8 +3,6 @@
 Invariant: a record or mark is live if it belongs to the current epoch, and the log's LMDB file does not hold it yet.
 """
 
-from __future__ import annotations
-
 import struct
 from collections.abc import Mapping
 

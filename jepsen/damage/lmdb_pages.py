@@ -8,8 +8,6 @@
 Invariant: any bytes can be mapped. What does not fit the format is listed in `faults`, and is not followed.
 """
 
-from __future__ import annotations
-
 import struct
 from dataclasses import dataclass, field
 

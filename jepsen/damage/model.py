@@ -4,8 +4,6 @@ Invariant: the model changes only with an acknowledged write. No TTL or lease en
 Invariant: concurrent writes go to different keys, so the order of each key's changes is known.
 """
 
-from __future__ import annotations
-
 import asyncio
 import random
 import time

@@ -1,7 +1,5 @@
 """How a round can end."""
 
-from __future__ import annotations
-
 from enum import StrEnum
 
 

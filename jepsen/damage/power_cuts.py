@@ -3,8 +3,6 @@
 The disk is a real file system, so the kernel decides what survives. Needs root.
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 import signal

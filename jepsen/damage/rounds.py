@@ -5,8 +5,6 @@ Invariant: a round's plan depends only on the campaign's seed and the round's nu
 Invariant: a round passes only if it leaves three equal replicas of every shard, so the next one can use its cluster.
 """
 
-from __future__ import annotations
-
 import asyncio
 import random
 import shutil

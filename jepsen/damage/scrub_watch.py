@@ -1,7 +1,5 @@
 """Follows a damaged node's status to detect when its scrub has read the damage and the findings are repaired."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Any
 

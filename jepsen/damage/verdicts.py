@@ -1,7 +1,5 @@
 """The store's verdict on real nodes, from the records that the harness has fetched."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Any
 

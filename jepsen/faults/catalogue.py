@@ -4,11 +4,9 @@ Invariant: an injector implements exactly the faults listed for it here; `regist
 Invariant: registries and groups keep the injector's own order, because seeds select faults by position.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Sequence
 from dataclasses import dataclass
-from typing import Literal, Protocol, TypeVar
+from typing import Literal, Protocol
 
 Injector = Literal["real", "sim"]
 
@@ -82,15 +80,12 @@ class Named(Protocol):
     name: str
 
 
-F = TypeVar("F", bound=Named)
-
-
 def descriptions(injector: Injector) -> dict[str, str]:
     """Return the injector's faults by name."""
     return {name: spec.description for name, spec in CATALOGUE.items() if spec.only in (None, injector)}
 
 
-def register(injector: Injector, classes: Sequence[type[F]]) -> dict[str, type[F]]:
+def register[F: Named](injector: Injector, classes: Sequence[type[F]]) -> dict[str, type[F]]:
     """Index an injector's classes by fault name. Raises ValueError unless they match the catalogue."""
     names = [cls.name for cls in classes]
     duplicates = {name for name in names if names.count(name) > 1}

@@ -3,8 +3,6 @@
 A shape takes nodes that the caller has shuffled and returns the directed links to cut.
 """
 
-from __future__ import annotations
-
 import random
 from collections.abc import Iterable, Sequence
 from itertools import permutations, product

@@ -3,8 +3,6 @@
 Invariant: a permanent fault touches only its node and that node's links, so the other nodes stay healthy and connected.
 """
 
-from __future__ import annotations
-
 import random
 from collections.abc import Sequence
 from typing import NamedTuple

@@ -7,12 +7,10 @@ Invariant: at most `minority` active faults take nodes down. One that needs all 
 Invariant: choices depend on the random generator and on earlier results, never on time.
 """
 
-from __future__ import annotations
-
 import random
 from collections.abc import Collection, Sequence
 from dataclasses import dataclass
-from typing import Generic, Protocol, TypeVar
+from typing import Protocol
 
 RETRY_AFTER_PICKS = 3
 """Picks to wait after a no-op, so that its cause can pass."""
@@ -33,9 +31,6 @@ class Schedulable(Protocol):
     rng: random.Random
 
 
-F = TypeVar("F", bound=Schedulable)
-
-
 @dataclass(slots=True)
 class FaultStats:
     """Counters for one kind of fault, named as in verdict.json."""
@@ -48,7 +43,7 @@ class FaultStats:
         return {"struck": self.struck, "in_vain": self.in_vain, "seconds": round(self.seconds, 1)}
 
 
-class FaultScheduler(Generic[F]):
+class FaultScheduler[F: Schedulable]:
     """Schedules `slots` concurrent faults for `seconds`, with at most `minority` nodes down. Faults named in `first`
     win ties until they have been injected."""
 

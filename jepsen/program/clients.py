@@ -1,7 +1,5 @@
 """A program's client, with the connector through which the simulation observes and disconnects it."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from jepsen.sim.cluster import SimCluster

@@ -1,7 +1,5 @@
 """The cluster as a simulated program sees it. Its node faults match those of `kvstore.testing.LocalCluster`."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable
 from itertools import permutations
@@ -94,7 +92,7 @@ class SimulatedCluster:
         async def main() -> None:
             try:
                 handle._result = await function(*args)
-            except (asyncio.CancelledError, KeyboardInterrupt, GeneratorExit):
+            except asyncio.CancelledError, KeyboardInterrupt, GeneratorExit:
                 raise
             except BaseException as error:
                 self._fail(error)

@@ -8,8 +8,6 @@ Invariant: a skip ends before the next timer of the program, key TTL, or expiry 
 Invariant: a lease is extended only if its holder is running and has renewed it since the last fault began or ended.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Collection
 

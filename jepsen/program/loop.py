@@ -3,8 +3,6 @@
 Invariant: a timer or task of a program's process counts as the program's unless it is known to be background work.
 """
 
-from __future__ import annotations
-
 import asyncio
 import heapq
 import itertools
@@ -118,4 +116,5 @@ class ProgramLoop(VirtualLoop):
         finally:
             for task in sorted(asyncio.all_tasks(self), key=hash):
                 with suppress(Exception):
-                    task.get_coro().close()
+                    if work := task.get_coro():
+                        work.close()

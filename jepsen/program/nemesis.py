@@ -3,8 +3,6 @@
 Invariant: random faults never overlap the program's own node faults, so neither heals the other.
 """
 
-from __future__ import annotations
-
 import asyncio
 import random
 from collections.abc import AsyncIterator, Callable, Iterable

@@ -3,8 +3,6 @@
 Invariant: every run ends: with a result, an exception, a deadlock report or an exceeded limit.
 """
 
-from __future__ import annotations
-
 import asyncio
 import gc
 import inspect
@@ -14,7 +12,7 @@ from collections.abc import Awaitable, Callable, Iterable, Iterator
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass, replace
 from operator import index
-from typing import Any, Generic, TypeVar
+from typing import Any
 
 from jepsen.program.clients import ClientHost
 from jepsen.program.cluster import SimulatedCluster
@@ -28,8 +26,6 @@ from jepsen.sim.loop import NumberedTask
 from jepsen.sim.simulation import deferred_collection
 from jepsen.sim.threads import virtual_waits
 from jepsen.waits import waiting_frames
-
-T = TypeVar("T")
 
 NODES_MAX = 9
 POLL_SECONDS = 0.047  # not a multiple of the tick, so that some polls find the network empty
@@ -49,7 +45,7 @@ class SimulationFailed(AssertionError):
 
 
 @dataclass(frozen=True)
-class SimulationResult(Generic[T]):
+class SimulationResult[T]:
     seed: int
     value: T  # what the program returned
     seconds: float  # virtual time
@@ -57,7 +53,7 @@ class SimulationResult(Generic[T]):
     faults: list[tuple[float, str]]  # seconds since the program began, and a description
 
 
-def simulate(
+def simulate[T](
     program: Callable[[SimulatedCluster], Awaitable[T]],
     seeds: int | Iterable[int] = 10,
     *,
@@ -94,7 +90,7 @@ def simulate(
     return results
 
 
-class _Run(Generic[T]):
+class _Run[T]:
     def __init__(
         self,
         program: Callable[[SimulatedCluster], Awaitable[T]],
@@ -169,7 +165,7 @@ class _Run(Generic[T]):
     async def _guard(self, work: Callable[[], Awaitable[None]]) -> None:
         try:
             await work()
-        except (KeyboardInterrupt, GeneratorExit):
+        except KeyboardInterrupt, GeneratorExit:
             raise
         except BaseException as error:
             self._fail(error)

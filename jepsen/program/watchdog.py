@@ -1,7 +1,5 @@
 """Interrupts a program that blocks the loop, which no limit on virtual time can detect."""
 
-from __future__ import annotations
-
 import signal
 import threading
 from collections.abc import Callable, Iterator

@@ -11,8 +11,6 @@ The checker keeps its own records instead of trusting replicas: `votes` and the 
 Paper: figure 3, 5.2, 5.4.2; thesis: 4.3, 6.4.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Callable, Sequence
 from typing import Protocol

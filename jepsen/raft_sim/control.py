@@ -1,7 +1,5 @@
 """The interface through which the workload, the nemesis and the liveness phase act on the world."""
 
-from __future__ import annotations
-
 from typing import Any, Protocol
 
 from jepsen.raft_sim.interfaces import Action, Environment

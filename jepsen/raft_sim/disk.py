@@ -8,8 +8,6 @@ Invariant: Readys become durable in submission order.
 Invariant: compacted index <= flushed index <= last durable index.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Sequence
 from dataclasses import dataclass, field

@@ -6,8 +6,6 @@ member. The bound can be generous because a run ends as soon as it recovers.
 Invariant: at least a quorum is healed. The other replicas stay crashed or partitioned.
 """
 
-from __future__ import annotations
-
 from jepsen.raft_sim.control import Control
 from jepsen.raft_sim.nemesis import Nemesis
 from jepsen.raft_sim.options import TICK_MS

@@ -4,8 +4,6 @@ Invariant: it votes again only once everything committed at the time of its requ
     the response. Anything it acknowledged and lost has then been restored or was never committed.
 """
 
-from __future__ import annotations
-
 from jepsen.raft_sim.interfaces import Driver
 from raft.errors import RaftError
 from raft.types import ReadState

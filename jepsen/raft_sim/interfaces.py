@@ -1,10 +1,8 @@
 """What a replica needs from the world, and what its components need from the replica."""
 
-from __future__ import annotations
-
 import random
 from collections.abc import Callable
-from typing import Any, Protocol, TypeVar
+from typing import Any, Protocol
 
 from jepsen.raft_sim.checker import Checker, Observed
 from jepsen.raft_sim.network import Network
@@ -12,10 +10,9 @@ from jepsen.raft_sim.options import Options
 from raft.types import Message
 
 Action = Callable[..., object]
-R = TypeVar("R")
 
 
-class Environment(Protocol[R]):
+class Environment[R](Protocol):
     """Time, network and disk events for replicas of type R. Implemented by World."""
 
     options: Options

@@ -1,7 +1,5 @@
 """The simulated state machine: the applied position, the membership and a digest of all applied entries."""
 
-from __future__ import annotations
-
 import zlib
 from dataclasses import dataclass
 

@@ -3,8 +3,6 @@
 Invariant: faults stay within Raft's fault model: disks never silently lose synced data, and crashed replicas restart.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from itertools import accumulate
 

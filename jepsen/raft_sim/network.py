@@ -7,8 +7,6 @@ Invariant: messages are never altered or invented.
 Invariant: an ordered network delivers each link's messages in send order, except for duplicates.
 """
 
-from __future__ import annotations
-
 import random
 from collections.abc import Iterable
 

@@ -6,8 +6,6 @@ Invariant: options stay within Raft's fault model: bounded clock drift for leade
     and no altered messages.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field
 
 TICK_MS = 50

@@ -4,8 +4,6 @@ One seed in three picks a profile at random. `--profile NAME` forces one, and ea
 it.
 """
 
-from __future__ import annotations
-
 import random
 from collections.abc import Callable
 

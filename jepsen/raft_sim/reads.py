@@ -4,8 +4,6 @@ Invariant: a read sees everything committed anywhere when it started (`floor`), 
     stronger than linearizability.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import dataclass
 

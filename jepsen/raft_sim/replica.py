@@ -7,8 +7,6 @@ Invariant: `view` is the core's log and `disk.log` its durable part.
 Invariant: only `disk` and the clock survive a crash.
 """
 
-from __future__ import annotations
-
 import random
 from collections import deque
 from collections.abc import Callable

@@ -4,8 +4,6 @@ This is a single-group version of kvstore/host/reads/shared_rounds.py. Its reque
 the same loss, duplication and delay.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 from jepsen.raft_sim.interfaces import Driver

@@ -6,8 +6,6 @@ with a random rate. A profile then narrows the options.
 Invariant: the options depend only on (seed, profile).
 """
 
-from __future__ import annotations
-
 import random
 
 from jepsen.raft_sim.options import LEASE_SHARE, Options

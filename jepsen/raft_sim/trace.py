@@ -1,7 +1,5 @@
 """Records a run's events and formats them on demand."""
 
-from __future__ import annotations
-
 from collections import deque
 from enum import IntEnum
 

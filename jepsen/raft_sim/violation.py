@@ -1,7 +1,5 @@
 """The error raised by a failing run, and its exit codes."""
 
-from __future__ import annotations
-
 EXIT_CRASH = 127  # an exception or a failed assertion inside raft/
 EXIT_LIVENESS = 128  # no progress within the bound after healing
 EXIT_SAFETY = 129  # a safety property was violated

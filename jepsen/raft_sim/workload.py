@@ -4,8 +4,6 @@ Invariant: payloads are unique, so the checker can match entries to proposals.
 Invariant: each proposal's outcome is recorded: its log position or its rejection.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from itertools import accumulate
 

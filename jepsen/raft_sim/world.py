@@ -5,8 +5,6 @@ Invariant: the options determine the run. There is one random generator, one eve
 Invariant: a process's events wait while it is paused and are dropped when it crashes.
 """
 
-from __future__ import annotations
-
 import random
 from heapq import heappop, heappush
 from typing import Any

@@ -4,8 +4,6 @@ Invariant: all nodes are killed when the context exits, or by the kernel if this
 Invariant: an unexpected exit fails the run (`crashed`), even if the node is later killed or removed.
 """
 
-from __future__ import annotations
-
 import asyncio
 import random
 import re
@@ -320,7 +318,7 @@ class Cluster:
         try:
             async with self._http.request(method, url, json=body, timeout=timeout) as response:
                 return response.status, await response.json(content_type=None)
-        except (aiohttp.ClientError, TimeoutError, OSError, ValueError):
+        except aiohttp.ClientError, TimeoutError, OSError, ValueError:
             return 0, None
 
     async def wait_zero(self, gauges: Sequence[str], *, seconds: float) -> None:
@@ -335,7 +333,7 @@ class Cluster:
         try:
             async with self._http.get(url, timeout=aiohttp.ClientTimeout(total=ASK_SECONDS_MAX)) as response:
                 lines = (await response.text()).splitlines()
-        except (aiohttp.ClientError, TimeoutError, OSError):
+        except aiohttp.ClientError, TimeoutError, OSError:
             return False
         return [float(line.split()[1]) for line in lines if line.startswith(f"{gauge} ")] == [0]
 

@@ -3,8 +3,6 @@
 Invariant: it is always unmounted at the end, after the processes that use it have been stopped.
 """
 
-from __future__ import annotations
-
 import contextlib
 import fcntl
 import os

@@ -4,8 +4,6 @@ Invariant: a change has taken effect when `changed` returns, including on open c
 Invariant: administrative traffic (`operators_from`) uses no link and is never cut.
 """
 
-from __future__ import annotations
-
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field

@@ -3,8 +3,6 @@
 Invariant: both are set up before the nodes start, and only if a requested fault needs them.
 """
 
-from __future__ import annotations
-
 import subprocess
 
 from jepsen.real.cluster import Cluster

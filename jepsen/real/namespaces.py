@@ -8,15 +8,13 @@ Invariant: nothing is created in the namespaces in which this process started.
 Sources: unshare(2), setns(2), network_namespaces(7), mount_namespaces(7).
 """
 
-from __future__ import annotations
-
 import ctypes
 import os
 import shutil
 import subprocess
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
-from typing import Self, TypeVar
+from typing import Self
 
 COMMAND_SECONDS_MAX = 30
 TUN = "/dev/net/tun"
@@ -26,8 +24,6 @@ _MS_REC = 0x4000
 _MS_PRIVATE = 1 << 18
 _SELF = "/proc/thread-self/ns/net"
 _libc = ctypes.CDLL(None, use_errno=True)
-
-Made = TypeVar("Made")
 
 
 def lacking() -> str | None:
@@ -75,7 +71,7 @@ class NetworkNamespace:
         """Move the calling thread into this namespace. Safe to call between fork and exec."""
         _check(_libc.setns(self._descriptor, _CLONE_NEWNET), "setns")
 
-    def run(self, work: Callable[[], Made]) -> Made:
+    def run[Made](self, work: Callable[[], Made]) -> Made:
         """Call a function inside the namespace without moving this thread."""
 
         def inside() -> Made:
@@ -101,7 +97,7 @@ class NetworkNamespace:
             self._descriptor = -1
 
 
-def _in_a_thread(work: Callable[[], Made]) -> Made:
+def _in_a_thread[Made](work: Callable[[], Made]) -> Made:
     """Use a throwaway thread, because one that has changed namespace cannot be reused."""
     with ThreadPoolExecutor(1) as pool:
         return pool.submit(work).result()

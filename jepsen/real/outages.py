@@ -3,8 +3,6 @@
 A long outage deserves a look even if the history is valid. Times are client-side nanoseconds since the run started.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 

@@ -1,7 +1,5 @@
 """Plots latency, throughput and faults. Needs matplotlib."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Sequence
 from importlib.util import find_spec

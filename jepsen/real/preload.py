@@ -4,8 +4,6 @@ preload.c is compiled for each run and needs no root. It is controlled through o
 libfaketime is too slow here: with an adjustable clock it reads a file on every clock call.
 """
 
-from __future__ import annotations
-
 import mmap
 import shutil
 import struct

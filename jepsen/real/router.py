@@ -14,8 +14,6 @@ Invariant: a packet takes the detour at most once, because rules match on the in
 Invariant: at most PACKETS_HELD_MAX packets are delayed at a time; more are dropped.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import fcntl
@@ -28,7 +26,7 @@ from collections.abc import Callable
 from pathlib import Path
 
 from jepsen.real.links import CLIENT, PORT, Link, Network
-from jepsen.real.namespaces import TUN, Made, NetworkNamespace
+from jepsen.real.namespaces import TUN, NetworkNamespace
 
 NETWORK = "10.77"
 CLIENTS = f"{NETWORK}.0.2"
@@ -80,7 +78,7 @@ class Router(Network):
     def before_exec(self, name: str) -> Callable[[], None]:
         return self._nodes[name].enter
 
-    def inside(self, name: str, work: Callable[[], Made]) -> Made:
+    def inside[Made](self, name: str, work: Callable[[], Made]) -> Made:
         """Call a function inside the namespace without moving this thread."""
         return self._nodes[name].run(work)
 

@@ -9,8 +9,6 @@ Invariant: a run passes only if all histories are valid, the cluster recovers, n
 Invariant: the store's verdict is healthy at the end, and at every check of a run without faults.
 """
 
-from __future__ import annotations
-
 import asyncio
 import random
 import shutil

@@ -3,8 +3,6 @@
 Invariant: pages refer only to files in the run's directory, and all text in them is escaped.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping
 from html import escape
 from importlib import resources

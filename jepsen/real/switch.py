@@ -9,8 +9,6 @@ Invariant: TCP data sent over a cut link is delivered after healing; datagrams a
 Invariant: buffers are bounded per connection and per link. When one is full, the proxy stops reading from the sender.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import os
@@ -136,7 +134,7 @@ class Switch(Network):
                 )
             finally:
                 far_writer.transport.abort()
-        except (OSError, asyncio.CancelledError):
+        except OSError, asyncio.CancelledError:
             pass  # one side is gone or the switch is closing; both ends are closed either way
         finally:
             self._tasks.discard(task)

@@ -1,7 +1,5 @@
 """`python -m jepsen.saga`. The last line is a JSON report, and the exit code is 0 only if it is valid."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import secrets

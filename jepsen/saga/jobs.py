@@ -4,8 +4,6 @@ Invariant: a run records `enter` after it was admitted and `leave` before it sto
            number of admitted runs, whatever clocks do.
 """
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import suppress
 from dataclasses import dataclass, replace

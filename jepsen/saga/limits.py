@@ -3,8 +3,6 @@
 Invariant: the checks of the log use neither the library's slots nor its times of admission.
 """
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 import random

@@ -1,7 +1,5 @@
 """Places orders whose outcomes are known in advance, and compares the shop's keys with them."""
 
-from __future__ import annotations
-
 import asyncio
 import random
 from collections import Counter

@@ -3,8 +3,6 @@
 Invariant: at most one node and one worker are faulty at a time, and no process outlives the run.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import itertools

@@ -12,8 +12,6 @@ A worker can be paused between entering a step and writing its line. Its first l
 late, and is counted separately. Its steps share one thread, so no other line can be.
 """
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Iterable, Iterator
 from contextlib import contextmanager

@@ -1,7 +1,5 @@
 """Shrinks the buffers and pages of watches, and the memory for timers, which the workloads would never fill."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager
 from unittest.mock import patch

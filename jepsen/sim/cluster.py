@@ -5,8 +5,6 @@ Invariant: a node that finds a damaged file is restarted. Only `Machine.damaged`
 Invariant: a machine's disk and clock outlive its processes.
 """
 
-from __future__ import annotations
-
 import asyncio
 import random
 from collections.abc import Callable, Coroutine, Mapping, Sequence

@@ -3,8 +3,6 @@
 It reads node state directly, so checking does not affect the run.
 """
 
-from __future__ import annotations
-
 from jepsen.sim.cluster import SimCluster
 from kvstore.base.ids import META_SHARD
 from kvstore.meta.settings import meta_voters

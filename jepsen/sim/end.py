@@ -1,7 +1,5 @@
 """The checks that follow healing and the final reads."""
 
-from __future__ import annotations
-
 import asyncio
 from functools import partial
 

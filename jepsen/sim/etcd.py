@@ -3,8 +3,6 @@
 It needs the `etcd` extra, so it is imported only if a workload uses the etcd API.
 """
 
-from __future__ import annotations
-
 import contextlib
 import dataclasses
 import socket

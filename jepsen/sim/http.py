@@ -4,8 +4,6 @@ Invariant: writes arrive in order and intact, or not at all. A reset closes both
     pending request unknown.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Mapping
 from contextvars import Context

@@ -3,8 +3,6 @@
 Invariant: an image shares nothing that can change with its disk, or with a disk that is filled from it.
 """
 
-from __future__ import annotations
-
 import copy
 from dataclasses import dataclass
 

@@ -14,8 +14,6 @@ Violations are reported under these names:
     bounds       every queue stays within its limit; the backlogs that admission counts equal the queued requests
 """
 
-from __future__ import annotations
-
 import asyncio
 import hashlib
 from collections.abc import Callable, Iterable

@@ -1,7 +1,5 @@
 """Runs kvctl's production REST client, and so aiohttp's, over the simulated network."""
 
-from __future__ import annotations
-
 import asyncio
 from typing import Any
 

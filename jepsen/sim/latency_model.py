@@ -5,8 +5,6 @@ With a shared random generator, removing one operation would change every later 
 Invariant: each draw depends only on the seed, a name, the current millisecond and the attempt number.
 """
 
-from __future__ import annotations
-
 import random
 from zlib import crc32
 

@@ -1,7 +1,5 @@
 """Finds transaction and lease state that must not outlast the clients, by reading node state directly."""
 
-from __future__ import annotations
-
 from contextlib import suppress
 
 from jepsen.sim.cluster import SimCluster

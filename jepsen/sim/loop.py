@@ -8,8 +8,6 @@ Invariant: callbacks, timers and tasks belong to the process that created them. 
 Invariant: tasks hash by sequence number, so sets of tasks iterate deterministically.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextvars
 import functools
@@ -249,7 +247,7 @@ class VirtualLoop(asyncio.BaseEventLoop):
                     continue
             try:
                 handle._context.run(handle._callback, *handle._args)
-            except (SystemExit, KeyboardInterrupt):
+            except SystemExit, KeyboardInterrupt:
                 raise
             except BaseException as error:
                 self._complain({"message": f"Exception in callback {handle!r}", "exception": error})

@@ -3,8 +3,6 @@
 Invariant: the disk and the clocks outlive the processes.
 """
 
-from __future__ import annotations
-
 import asyncio
 
 from jepsen.sim.images import Image

@@ -7,8 +7,6 @@ Invariant: streams behave like TCP. Data arrives in order and intact, and is hel
 Invariant: cuts are directed and reference-counted, so overlapping faults heal independently.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextvars
 import random

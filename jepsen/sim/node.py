@@ -10,8 +10,6 @@ Bootstrap, Raft, the state machine, routing, gossip, placement and administratio
 Invariant: only the disk outlives a process.
 """
 
-from __future__ import annotations
-
 import asyncio
 import random
 from collections.abc import Callable, Mapping, Sequence

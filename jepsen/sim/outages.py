@@ -5,8 +5,6 @@ Invariant: an excuse comes from the replicas' present states, never from the fau
 It reads the nodes' logs and routes directly, so checking does not affect the run.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterator
 
 from jepsen.sim.cluster import SimCluster

@@ -6,8 +6,6 @@ item without changing the others.
 Invariant: a plan determines the run exactly, whether it came from a seed or from a file.
 """
 
-from __future__ import annotations
-
 import dataclasses
 import random
 from collections.abc import Callable, Iterable, Mapping

@@ -1,7 +1,5 @@
 """Checks shard ranges against the newest descriptors that any node has applied."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from itertools import pairwise
 

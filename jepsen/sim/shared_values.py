@@ -1,7 +1,5 @@
 """Compares the counts of a state file's shared values with the records that name them."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Mapping
 

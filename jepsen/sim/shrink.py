@@ -6,19 +6,15 @@ It stops when nothing can be removed or its budget is spent, so the result need 
 Invariant: the returned plan was run and shares a kind of failure with the original.
 """
 
-from __future__ import annotations
-
 import math
 import time
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass
-from typing import TypeVar
 
 from jepsen.sim.plan import Plan
 from jepsen.sim.simulation import Result
 
 Run = Callable[[Plan], Result]
-Item = TypeVar("Item")
 CUTS = (0.1, 0.25, 0.4, 0.5, 0.6, 0.7, 0.8, 0.9)
 """Fractions of the fault phase at which to try ending it."""
 RUNS_MAX = 10_000
@@ -104,7 +100,7 @@ class Shrinker:
     def _drop_steps(self) -> bool:
         return self._drop(lambda: self._best.plan.steps, lambda kept: self._fails(self._best.plan.keeping(steps=kept)))
 
-    def _drop(self, items: Callable[[], Sequence[Item]], fails: Callable[[list[Item]], bool]) -> bool:
+    def _drop[Item](self, items: Callable[[], Sequence[Item]], fails: Callable[[list[Item]], bool]) -> bool:
         """Try removing all items, then halves, quarters and so on down to single items."""
         dropped = False
         size = max(1, len(items()))
@@ -119,7 +115,7 @@ class Shrinker:
         return dropped
 
 
-def _pieces(items: Sequence[Item], size: int) -> Iterator[Sequence[Item]]:
+def _pieces[Item](items: Sequence[Item], size: int) -> Iterator[Sequence[Item]]:
     """Split into groups, last first, since items after the failure are rarely needed."""
     for start in reversed(range(0, len(items), size)):
         yield items[start : start + size]

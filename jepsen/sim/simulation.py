@@ -6,8 +6,6 @@ Invariant: a run passes only with valid histories and no unexpected exit, unhand
     before the final operations and while the workloads keep running.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import gc
@@ -382,7 +380,7 @@ class Simulation:
             address, data = cluster.machines[name].address, b"" if body is None else msgspec.json.encode(body)
             try:
                 status, _, answer = await http.exchange(address, method, path, data, headers={}, seconds=seconds)
-            except (ConnectionError, TimeoutError):
+            except ConnectionError, TimeoutError:
                 return 0, None
             return status, msgspec.json.decode(answer)
 

@@ -5,8 +5,6 @@ Each seed disables some features, which makes rare combinations more likely (swa
 Invariant: the result depends only on the seed and the requested workloads and faults.
 """
 
-from __future__ import annotations
-
 import random
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace

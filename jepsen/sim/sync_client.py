@@ -5,8 +5,6 @@ callers and the dialer      threads that take turns with the loop (threads.py)
 the blocking socket         a simulated stream, without the HTTP upgrade
 """
 
-from __future__ import annotations
-
 import asyncio
 import threading
 from collections.abc import Callable, Coroutine, Iterator
@@ -15,7 +13,7 @@ from contextlib import AbstractAsyncContextManager, ExitStack, contextmanager, s
 from functools import partial
 from socket import socket
 from types import SimpleNamespace
-from typing import Any, TypeVar, cast
+from typing import Any, cast
 from unittest import mock
 
 from jepsen.sim import wire
@@ -29,8 +27,6 @@ from kvstore.client.connection import ConnectionLost
 from kvstore.client.network.link import DIAL_SECONDS
 from kvstore.wire.framing import HEAD_BYTES, MESSAGE, framed
 from kvstore.wire.stream import Hello, Welcome
-
-T = TypeVar("T")
 
 
 @contextmanager
@@ -59,7 +55,7 @@ def connect(network: Network, addresses: list[str], timeout: float) -> SyncClien
     return client
 
 
-def _wait(loop: asyncio.AbstractEventLoop, work: Coroutine[Any, Any, T]) -> T:
+def _wait[T](loop: asyncio.AbstractEventLoop, work: Coroutine[Any, Any, T]) -> T:
     return asyncio.run_coroutine_threadsafe(work, loop).result()
 
 

@@ -5,8 +5,6 @@ A job keeps its turn until it returns, calls `time.sleep`, or waits for a `concu
 Invariant: either the loop or one job runs, never both, so the operating system's scheduler decides nothing.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextvars
 import threading

@@ -3,8 +3,6 @@
 Invariant: who follows is decided from the replicas' states, never from the records that the verdict reads.
 """
 
-from __future__ import annotations
-
 from jepsen.sim.cluster import SimCluster
 from jepsen.sim.ranges import Broken
 from kvstore.base.documents.verdict import Verdict, VerdictState

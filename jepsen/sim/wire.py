@@ -3,8 +3,6 @@
 Invariant: messages pass as bytes through the production codecs, so the two sides share no objects.
 """
 
-from __future__ import annotations
-
 import asyncio
 import socket
 from collections import deque

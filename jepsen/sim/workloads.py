@@ -1,7 +1,5 @@
 """Adapts the workloads to the simulator by replacing their sockets and threads."""
 
-from __future__ import annotations
-
 import asyncio
 import random
 from collections.abc import Callable, Mapping

@@ -3,8 +3,6 @@
 Invariant: apart from the loss of a site, at most one of its nodes is faulty at a time.
 """
 
-from __future__ import annotations
-
 import asyncio
 import random
 import signal

@@ -4,8 +4,6 @@ Each writer's transaction N adds its entry N, deletes entry N - KEPT and sets it
 which entries must exist, and a lost write, a lost delete or half a transaction all show.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Iterator, Mapping
 from contextlib import suppress

@@ -3,8 +3,6 @@
 Invariant: no process outlives the run.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 import os

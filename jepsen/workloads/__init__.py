@@ -5,8 +5,6 @@ Read base.py for the interface and recorder.py for how histories are written.
 Invariant: an operation is recorded as failed only if it definitely had no effect.
 """
 
-from __future__ import annotations
-
 from importlib.util import find_spec
 
 from jepsen.workloads.archive import Archiving

@@ -5,8 +5,6 @@ These faults are operations, so that the shrinker can remove them. archive_follo
 archive_reader.py reads what they store, and archive_check.py describes the result.
 """
 
-from __future__ import annotations
-
 import asyncio
 import random
 from collections.abc import Awaitable, Callable, Sequence

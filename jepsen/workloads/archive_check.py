@@ -7,8 +7,6 @@ clients wrote. The second is needed because both scans and increments learn past
 Times come from the harness's clock, which no fault affects.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from itertools import zip_longest
 

@@ -4,14 +4,12 @@ Invariant: a killed follower reaches neither the cluster nor the bucket, so its 
 Invariant: each snapshot is scanned before a follower can release it.
 """
 
-from __future__ import annotations
-
 import asyncio
 import random
 from collections import Counter
 from collections.abc import AsyncGenerator, Awaitable, Callable
 from contextlib import suppress
-from typing import Any, TypeVar
+from typing import Any
 
 from jepsen.workloads.archive_reader import Reader
 from jepsen.workloads.failing_bucket import FailingBucket, damage_a_file
@@ -32,8 +30,6 @@ from kvstore.base.errors import KVError, Unavailable
 from kvstore.base.ids import DEFAULT_KEYSPACE_NAME
 from kvstore.remote.rest import Rest
 from kvstore.remote.rest_cluster import RestCluster
-
-T = TypeVar("T")
 
 RETAIN_SECONDS = (3.0, 3_600.0)
 INCREMENTS_MAX = (3, 12)
@@ -194,7 +190,7 @@ class _Process:
                 self.kill()
         return self.dead or self._owner.bucket_fails()
 
-    async def _blocking(self, call: Callable[[], T], /) -> T:
+    async def _blocking[T](self, call: Callable[[], T], /) -> T:
         stall, self.stall_seconds = self.stall_seconds, 0.0
         await asyncio.sleep(stall + self._owner.rng.uniform(0, BUCKET_SECONDS_MAX))
         return call()
@@ -351,6 +347,6 @@ class _ObservedCluster(RestCluster):
         other = self._process.replacement
         return await (other.changed if other else super().changed)(keyspace, snapshot)
 
-    def read(self, request: PieceRequest) -> AsyncGenerator[Frame, None]:
+    def read(self, request: PieceRequest) -> AsyncGenerator[Frame]:
         other = self._process.replacement
         return (other.read if other else super().read)(request)

@@ -5,8 +5,6 @@ A cut is read when its manifest appears, and again whenever a listing calls it r
 Invariant: damage excuses a cut that cannot be read only until a listing or a request vouches for that cut.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress

@@ -1,7 +1,5 @@
 """Transfers between accounts in atomic batches: the sum never changes, and no account goes below zero."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from jepsen.checker.history import History

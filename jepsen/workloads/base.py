@@ -5,8 +5,6 @@ Invariant: `apply` sends one operation. Its KVErrors state what is known of the 
     weaken that claim.
 """
 
-from __future__ import annotations
-
 import asyncio
 import random
 from collections.abc import Awaitable, Callable, Coroutine, Iterable, Mapping, Sequence

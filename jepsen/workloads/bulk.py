@@ -3,8 +3,6 @@
 Each kind returns how much it did. It may be refused: only its effect on other callers is checked.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Iterable
 from functools import partial

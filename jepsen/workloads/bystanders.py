@@ -4,15 +4,13 @@ The bystanders run in the background on connections of their own. The clients se
 `tick` increments that the watchers must see. bystanders_check.py describes the result.
 """
 
-from __future__ import annotations
-
 import asyncio
 import random
 from collections import Counter
 from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress
 from functools import partial
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import TYPE_CHECKING, Any
 
 import msgspec
 
@@ -32,7 +30,6 @@ from kvstore.client import Client, Snapshot
 if TYPE_CHECKING:
     from jepsen.workloads.etcd_client import EtcdClient, EtcdWatcher
 
-T = TypeVar("T")
 
 SHARED, LIMITED, ETCD = "bystanders", "bystanders-limited", "bystanders-etcd"
 PREFIX = "bystanders/"
@@ -91,7 +88,7 @@ class Bystanders(OverRest):
         self._tasks += map(self.in_background, [self._etcd_watcher.run(), *(one.run() for one in self._holders)])
         await self._administer("PATCH", f"/v1/keyspaces/{LIMITED}", {"rate_limit": RATE_LIMIT})
 
-    async def _insist(self, call: Callable[[], Awaitable[T]]) -> T:
+    async def _insist[T](self, call: Callable[[], Awaitable[T]]) -> T:
         deadline = self.clock() + PATIENCE_SECONDS
         while self.clock() < deadline:
             with suppress(KVError):

@@ -11,8 +11,6 @@ Invariant: an outage excuses no lost lease, since the holder is not charged for 
     lease may have used up its extensions.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from typing import Any, NamedTuple
 

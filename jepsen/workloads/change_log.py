@@ -5,8 +5,6 @@ Keys are numbers, in key groups of GROUP_KEYS. A group's first key is a counter,
 Invariant: a put's value is unique, and so is an increment's result. A record therefore identifies its write.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_left, bisect_right, insort
 from collections import defaultdict
 from typing import Any, NamedTuple

@@ -1,7 +1,5 @@
 """Checks observations of a counter against real time, without a search."""
 
-from __future__ import annotations
-
 from bisect import bisect_left
 from collections.abc import Iterator, Sequence
 from itertools import accumulate

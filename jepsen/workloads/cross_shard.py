@@ -1,7 +1,5 @@
 """The base of workloads whose operations span shards."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Iterable, Sequence
 

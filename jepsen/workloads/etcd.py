@@ -3,8 +3,6 @@
 It also sends transactions of plain puts, as loaders do. etcd_check.py describes the results.
 """
 
-from __future__ import annotations
-
 import asyncio
 import random
 from collections.abc import Awaitable, Callable, Sequence

@@ -14,8 +14,6 @@ Every acknowledged write, event and returned record is evidence of a change. Eac
 all the evidence, so a write with an unknown outcome counts exactly if someone saw it.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_right
 from collections.abc import Iterator, Sequence
 from typing import Any, NamedTuple

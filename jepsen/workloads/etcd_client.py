@@ -5,8 +5,6 @@ It needs the `etcd` extra, so workloads import it only in `setup`.
 Invariant: an error is definite only if nothing was sent, or if etcd's clients take it to mean that nothing was written.
 """
 
-from __future__ import annotations
-
 import asyncio
 import random
 from collections.abc import AsyncIterator, Callable

@@ -3,8 +3,6 @@
 `damage_a_file` harms what it holds.
 """
 
-from __future__ import annotations
-
 import random
 from collections.abc import Callable, Container, Iterator
 from typing import Self

@@ -3,8 +3,6 @@
 A write that is applied twice, or despite a failed condition, permanently duplicates or loses an update.
 """
 
-from __future__ import annotations
-
 import random
 from collections.abc import Callable, Sequence
 from typing import Any

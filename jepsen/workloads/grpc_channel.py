@@ -5,8 +5,6 @@ It needs the `etcd` extra.
 Invariant: nothing is retried, and a call ends with OK only if the server's trailers say so.
 """
 
-from __future__ import annotations
-
 import asyncio
 import struct
 from collections import deque

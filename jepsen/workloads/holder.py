@@ -1,7 +1,5 @@
 """A lease holder that records its calls, for lease_check.py."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable
 from typing import Any

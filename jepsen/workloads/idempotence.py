@@ -1,7 +1,5 @@
 """Checks that REST requests with the same Idempotency-Key apply once and return the same result."""
 
-from __future__ import annotations
-
 import asyncio
 import random
 from collections.abc import Iterator, Sequence

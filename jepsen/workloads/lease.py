@@ -3,8 +3,6 @@
 A `lease` operation is the whole life of one lease. lease_check.py describes its result.
 """
 
-from __future__ import annotations
-
 import asyncio
 import random
 from collections.abc import Awaitable, Callable, Sequence

@@ -6,8 +6,6 @@
 Times come from the harness's clock, which no fault affects.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from itertools import pairwise
 from typing import NamedTuple

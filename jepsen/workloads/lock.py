@@ -3,8 +3,6 @@
 A `hold` returns [token, count, outcome]. The count is what the holder read, and the outcome is one of the constants.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Iterator, Sequence
 from contextlib import AsyncExitStack

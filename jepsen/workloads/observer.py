@@ -3,8 +3,6 @@
 The final `drain` operation returns [events, records, error]. Events and records are [key, version, value].
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Iterator, Sequence
 from typing import Any

@@ -6,8 +6,6 @@ Invariant: a REST probe goes to one node, and is retried only there.
 Invariant: every renewal is sent to all healthy nodes, so no fault excuses a lease that is lost.
 """
 
-from __future__ import annotations
-
 import asyncio
 import random
 from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence

@@ -20,8 +20,6 @@ Its leases survive from the first fault on. If every shard has such a majority, 
 Invariant: a history without probes of the judged period fails.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator, Sequence
 from itertools import groupby
 from typing import Any, NamedTuple

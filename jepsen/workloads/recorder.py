@@ -5,8 +5,6 @@ Invariant: an invocation is recorded before sending and a completion after recei
 Invariant: after an unknown outcome, the client continues under a new process number.
 """
 
-from __future__ import annotations
-
 import time
 from collections import Counter
 from collections.abc import Awaitable, Callable, Container

@@ -1,7 +1,5 @@
 """Compare-and-set registers, accessed through the client library or through REST."""
 
-from __future__ import annotations
-
 import random
 from collections.abc import Sequence
 from urllib.parse import quote

@@ -5,8 +5,6 @@ Invariant: an operation has definitely failed only if the store says so or nothi
 Invariant: only `send` retries, and only as often as requested. aiohttp's automatic retry of a PUT could apply it twice.
 """
 
-from __future__ import annotations
-
 import random
 from collections.abc import Mapping
 from dataclasses import dataclass
@@ -115,6 +113,6 @@ def _refusal(answer: Answered) -> KVError:
     try:
         found = msgspec.json.decode(answer.body)
         code, definite = Code[found["code"]], found["outcome"] == "failed"
-    except (ValueError, KeyError, TypeError):
+    except ValueError, KeyError, TypeError:
         return Timeout(f"status {answer.status} without a problem document")
     return ERRORS[code](found.get("detail", ""), definite=definite, detail=found.get("current"))

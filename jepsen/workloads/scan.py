@@ -3,8 +3,6 @@
 A scan must return each key that existed throughout it exactly once, in order, and no deleted key.
 """
 
-from __future__ import annotations
-
 import random
 from bisect import bisect_left
 from collections.abc import Iterator, Mapping, Sequence

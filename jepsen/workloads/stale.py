@@ -1,7 +1,5 @@
 """Checks that stale reads respect their staleness bound and return only values already written."""
 
-from __future__ import annotations
-
 import random
 from collections.abc import Sequence
 from itertools import pairwise

@@ -1,7 +1,5 @@
 """Registers through `SyncClient`. Each client has one caller at a time, so its calls take the direct path."""
 
-from __future__ import annotations
-
 import asyncio
 import random
 from collections.abc import Awaitable, Callable

@@ -4,8 +4,6 @@ A `take` finds the highest ticket, stores the next one, and returns the one that
 transactions take the same ticket.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from jepsen.checker.history import History

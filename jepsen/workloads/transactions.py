@@ -4,8 +4,6 @@ A transaction is an atomic batch of reads and appends. An append rewrites the li
 earlier. Each group of lists is a key group, so it stays in one shard; different groups may be in different shards.
 """
 
-from __future__ import annotations
-
 import random
 from collections.abc import Sequence
 from typing import Any

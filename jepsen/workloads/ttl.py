@@ -3,8 +3,6 @@
 ttl_check.py describes the recorded operations and checks them.
 """
 
-from __future__ import annotations
-
 import asyncio
 import random
 from collections.abc import Sequence

@@ -14,8 +14,6 @@ Invariant: times come from the harness's clock, which no fault affects. A TTL co
     an expiry from its observation, so no delay can make a correct store look early.
 """
 
-from __future__ import annotations
-
 import math
 from collections import Counter, defaultdict
 from collections.abc import Iterator, Sequence

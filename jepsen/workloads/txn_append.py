@@ -3,8 +3,6 @@
 An operation's key names the API that it uses.
 """
 
-from __future__ import annotations
-
 import dataclasses
 import random
 from collections import Counter

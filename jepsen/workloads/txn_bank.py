@@ -8,8 +8,6 @@ An operation's key names the API that it uses. Versions count an account's write
 applied twice, late, or despite a definite failure.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from typing import Any
 

@@ -10,8 +10,6 @@ poll       watcher                                Poll
 drain      watcher                                Poll, which must reach every acknowledged write
 """
 
-from __future__ import annotations
-
 from collections import Counter, defaultdict
 from collections.abc import Iterator, Sequence
 from itertools import pairwise

@@ -3,15 +3,13 @@
 Those reads and writes bypass the checks that keep clients out of the system keyspace.
 """
 
-from __future__ import annotations
-
 from typing import Protocol
 
 import msgspec
 
 from kvstore import operations as ops
 from kvstore.admin.calls import META_TIMEOUT_MS
-from kvstore.admin.rpc import AdminCall, R
+from kvstore.admin.rpc import AdminCall
 from kvstore.base.errors import NotLeader, Timeout, Unavailable
 from kvstore.meta.members import Records
 from kvstore.operations import Failure, Mismatch, Mutation, Result
@@ -23,7 +21,7 @@ from kvstore.wire.stream import LINEARIZABLE, Mutate, Read, Refused
 class NodeAccess(Protocol):
     """See `NodeAdmin` for each method."""
 
-    async def at_leader(self, shard: int, call: AdminCall[R], *, seconds: float | None = None) -> R: ...
+    async def at_leader[R](self, shard: int, call: AdminCall[R], *, seconds: float | None = None) -> R: ...
     def leader_address(self, shard: int) -> str | None: ...
     def led(self, shard: int) -> Replica: ...
     def require_quorum(self, shard: int) -> None: ...

@@ -8,8 +8,6 @@ Invariant: a reply that is passed on to the API's caller is a TypedDict, which k
 
 # mypy: disable-error-code="empty-body"
 
-from __future__ import annotations
-
 from typing import Any, TypedDict
 
 from msgspec import Struct

@@ -5,8 +5,6 @@ Invariant: only `describe` includes a finding's `detail`, which may quote a key.
 Called by: admin/status (describe), admin/observation (summary).
 """
 
-from __future__ import annotations
-
 import contextlib
 from collections import Counter
 from itertools import product

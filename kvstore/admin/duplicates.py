@@ -6,8 +6,6 @@ Invariant: nothing here contacts another node, so the answers need no quorum.
 Called by: admin/node_admin, admin/replacement.
 """
 
-from __future__ import annotations
-
 import logging
 
 from kvstore.admin import calls

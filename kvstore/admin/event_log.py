@@ -14,8 +14,6 @@ Invariant: a finding's discovery and its repair are each recorded once, without 
 Called by: admin/observation, once per second.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Iterable, Sequence
 from enum import StrEnum

@@ -4,8 +4,6 @@ Invariant: a count covers at least its window, or the time since the node starte
 Called by: admin/observation (sample), admin/status (describe).
 """
 
-from __future__ import annotations
-
 import logging
 import math
 from collections import deque

@@ -6,8 +6,6 @@ One policy change commits a deletion. Every node learns of it with the policy an
 Invariant: a request resolves the name once and then names the number, so a retry never deletes a newer keyspace.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import logging

@@ -5,8 +5,6 @@ Invariant: a name counts as absent only by a lookup that began after the request
 Invariant: concurrent requests share lookups, which are at least PAUSE_SECONDS apart.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import math

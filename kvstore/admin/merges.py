@@ -4,11 +4,8 @@ Invariant: every frozen shard led by this node has a task that either completes 
 Called by: admin/shards, admin/node_admin.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
-from typing import TypeVar
 
 import msgspec
 
@@ -33,7 +30,6 @@ REMEMBERED_MAX = 16_000
 blocks the event loop for about 50 ms, and a table can be ten times as large."""
 
 _encode = msgspec.msgpack.Encoder().encode
-_Kind = TypeVar("_Kind")
 
 
 class MergeAdmin:
@@ -191,7 +187,7 @@ def _check(left: ShardDescriptor, right: ShardDescriptor, *, version: int, targe
         raise Conflict(f"shards {left.id} and {right.id} do not have their replicas on the same nodes")
 
 
-def _decode(text: str, kind: type[_Kind]) -> _Kind:
+def _decode[Kind](text: str, kind: type[Kind]) -> Kind:
     try:
         return msgspec.msgpack.decode(bytes.fromhex(text), type=kind)
     except (ValueError, msgspec.MsgspecError) as error:

@@ -6,8 +6,6 @@ where `perform` runs it.
 Invariant: the receiver does not forward the operation again (except an admission); the sender follows leader changes.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Mapping
 from functools import cached_property
@@ -36,7 +34,7 @@ from kvstore.admin.readiness import Readiness
 from kvstore.admin.renewal_backlog import RenewalBacklog
 from kvstore.admin.requirements import Remembered, RequirementAdmin
 from kvstore.admin.retention import Retention
-from kvstore.admin.rpc import AdminCall, Dispatcher, R
+from kvstore.admin.rpc import AdminCall, Dispatcher
 from kvstore.admin.shards import ShardAdmin
 from kvstore.admin.sites import SiteAdmin
 from kvstore.admin.status import NodeStatus
@@ -204,7 +202,7 @@ class NodeAdmin:
 
     # -- routing -----------------------------------------------------------------------------------------------------
 
-    async def at_leader(self, shard: int, call: AdminCall[R], *, seconds: float | None = None) -> R:
+    async def at_leader[R](self, shard: int, call: AdminCall[R], *, seconds: float | None = None) -> R:
         """Run the call on the shard's leader, following leader changes. `seconds` overrides its time limit.
 
         Invariant: once an attempt may have taken effect, no error is definite. The effect itself may cause the error.
@@ -236,7 +234,7 @@ class NodeAdmin:
             await asyncio.sleep(self._environment.rng.uniform(0.05, 0.15))
         raise Unavailable(why, definite=not unknown)
 
-    async def _ask_leader(self, shard: int, address: str, call: AdminCall[R], seconds: float) -> R:
+    async def _ask_leader[R](self, shard: int, address: str, call: AdminCall[R], seconds: float) -> R:
         """A call without an effect is abandoned once another node leads, since a frozen leader would never answer."""
         if call.operation.effect:
             return await self._peers.admin(address, call, seconds=seconds)

@@ -10,13 +10,10 @@ Invariant: a node's `reads` and `writes` counters never decrease while its `boot
 Called by: admin/node_admin (peer requests), api (through service.protocol.Admin), node (run).
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from functools import partial
-from typing import Generic, TypeVar
 
 from kvstore import __version__
 from kvstore.admin import calls
@@ -43,10 +40,8 @@ REPLY_SECONDS_MAX = 0.5  # how long an update waits for a peer; the request itse
 LEADER_SECONDS_MAX = 0.2  # spent following a change of the meta leader
 KEPT_SECONDS = 3.0  # an outcome that nobody asked for within this time is out of date
 
-_Answer = TypeVar("_Answer")
 
-
-class Poll(Generic[_Answer]):
+class Poll[Answer]:
     """A repeated request whose caller waits only briefly, while the request itself may take longer.
 
     Invariant: at most one request is in flight, so a slow node gets no more work for being slow.
@@ -54,7 +49,7 @@ class Poll(Generic[_Answer]):
     """
 
     def __init__(self) -> None:
-        self.answer: _Answer | None = None  # the latest outcome: this, or `error`, or neither
+        self.answer: Answer | None = None  # the latest outcome: this, or `error`, or neither
         self.error: KVError | None = None
         self._task: asyncio.Task[None] | None = None
         self._ended_at = 0.0
@@ -64,7 +59,7 @@ class Poll(Generic[_Answer]):
         """Of the latest outcome."""
         return asyncio.get_running_loop().time() - self._ended_at
 
-    async def refresh(self, fetch: Callable[[], Awaitable[_Answer]], *, seconds: float) -> bool:
+    async def refresh(self, fetch: Callable[[], Awaitable[Answer]], *, seconds: float) -> bool:
         """Start `fetch`, which must end by itself, unless one is running. Returns whether it ended within `seconds`."""
         loop = asyncio.get_running_loop()
         if self._task is None or self._task.done():
@@ -77,7 +72,7 @@ class Poll(Generic[_Answer]):
             task.result()  # raises our own bugs
         return task.done()
 
-    async def _run(self, fetch: Callable[[], Awaitable[_Answer]]) -> None:
+    async def _run(self, fetch: Callable[[], Awaitable[Answer]]) -> None:
         try:
             self.answer, self.error = await fetch(), None
         except KVError as error:

@@ -10,8 +10,6 @@ Invariant: each kind has an overdraft of its own, and a byte of growth is charge
 Invariant: a charge ends only when the keyspace shrinks, or when another process becomes the collector.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Mapping
 

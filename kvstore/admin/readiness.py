@@ -5,8 +5,6 @@ Invariant: a leader counts only if its node has just answered a linearizable rea
 Called by: admin/node_admin.
 """
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import suppress
 

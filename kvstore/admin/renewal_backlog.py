@@ -3,8 +3,6 @@
 Invariant: a report only delays expiry (replica/lease_clock.py), so it may be lost.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 

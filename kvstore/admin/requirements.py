@@ -1,7 +1,5 @@
 """Lists and removes the protections that the members remember (node/requirements). Neither needs a quorum."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import logging

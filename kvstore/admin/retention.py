@@ -1,7 +1,5 @@
 """Gives shard leaders what decides how much history they keep: the keyspaces' settings, and which disks are full."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 

@@ -4,24 +4,19 @@ Invariant: an argument at its default value is not sent, because the previous re
 Invariant: a handler runs only with arguments of the declared types, whether the caller is local or remote.
 """
 
-from __future__ import annotations
-
 import inspect
 from collections.abc import Awaitable, Callable, Collection, Iterable, Mapping
 from dataclasses import dataclass
 from types import NoneType
-from typing import Any, Generic, ParamSpec, TypeVar, cast, get_type_hints, is_typeddict
+from typing import Any, cast, get_type_hints, is_typeddict
 
 import msgspec
 
 from kvstore.base.documents import checked
 from kvstore.base.errors import Invalid, Unavailable
 
-P = ParamSpec("P")
-R = TypeVar("R")
 
-
-class Operation(Generic[P, R]):
+class Operation[**P, R]:
     """Calling it builds a request; `handled_by` binds the function that serves it."""
 
     def __init__(self, signature: Callable[P, R], seconds: float, effect: bool, always: Collection[str]) -> None:
@@ -44,7 +39,7 @@ class Operation(Generic[P, R]):
         return Handler(self, function)
 
 
-def operation(
+def operation[**P, R](
     seconds: float, *, effect: bool = True, always: Collection[str] = ()
 ) -> Callable[[Callable[P, R]], Operation[P, R]]:
     """Declare an operation with the name, arguments and reply type of the decorated signature.
@@ -57,7 +52,7 @@ def operation(
 
 
 @dataclass(frozen=True, slots=True)
-class AdminCall(Generic[R]):
+class AdminCall[R]:
     operation: Operation[..., R]
     arguments: dict[str, Any]  # as JSON values
 
@@ -90,7 +85,7 @@ class Dispatcher:
         assert handler.operation.name not in self._handlers
         self._handlers[handler.operation.name] = handler
 
-    async def run(self, call: AdminCall[R]) -> R:
+    async def run[R](self, call: AdminCall[R]) -> R:
         return call.decode_reply(await self.perform(call.operation.name, call.arguments))
 
     async def perform(self, name: str, arguments: Mapping[str, Any]) -> dict[str, Any]:

@@ -5,8 +5,6 @@ Invariant: older nodes ignore the fields that they do not know, and new fields h
 Invariant: for one set of reports, the members' shares of a rate limit are positive and add up to 1.
 """
 
-from __future__ import annotations
-
 import math
 from collections import Counter
 from collections.abc import Iterable, Mapping

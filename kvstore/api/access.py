@@ -4,8 +4,6 @@ Invariant: no handler runs before its rule has passed.
 Invariant: a long-running response ends within RECHECK_SECONDS of this node learning that its caller has lost access.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from collections.abc import Callable

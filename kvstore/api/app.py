@@ -4,8 +4,6 @@ The node adds its peer routes through `extra_routes`. Serve the result with `ser
 connection limits.
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable, Iterable
 from functools import cache, partial

@@ -5,8 +5,6 @@ Invariant: a KVError becomes the problem for its code. An AssertionError or Stor
            unknown outcome.
 """
 
-from __future__ import annotations
-
 import logging
 import time
 from collections.abc import Callable

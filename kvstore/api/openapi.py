@@ -3,8 +3,6 @@
 Invariant: it describes every status and every field. Tests run schemathesis against it.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 
 from kvstore import __version__

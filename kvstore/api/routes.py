@@ -5,8 +5,6 @@
 Invariant: with authentication on, a route that is not in RULES is refused, even for root.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import KW_ONLY, dataclass
 from enum import Enum, auto

@@ -6,8 +6,6 @@ Invariant: a cut is restorable exactly if the manifests and pieces of its chain 
            from its cut to the next base.
 """
 
-from __future__ import annotations
-
 import hashlib
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass

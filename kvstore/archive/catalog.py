@@ -8,8 +8,6 @@ Invariant: a time inside a gap resolves to nothing.
 Invariant: files below a series' floor are ignored: they are being pruned, or a superseded follower wrote them.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_right
 from collections.abc import Iterator
 from contextlib import suppress
@@ -18,7 +16,7 @@ from functools import cached_property
 from typing import Final
 
 from kvstore.archive import cuts
-from kvstore.archive.cuts import CLUSTER, ClusterManifest, Cut, D, IdleRecord, KeyspaceInfo
+from kvstore.archive.cuts import CLUSTER, ClusterManifest, Cut, Document, IdleRecord, KeyspaceInfo
 from kvstore.backup.encryption import KeyMismatch, KeyMissing, NotEncrypted
 from kvstore.backup.frames import BackupDamaged
 from kvstore.backup.store import Store
@@ -170,7 +168,7 @@ class Archive:
                 record = cuts.decode(self._bytes(names[-1]), IdleRecord, names[-1])
             except FileNotFoundError:
                 continue
-            except (BackupDamaged, KeyMismatch):
+            except BackupDamaged, KeyMismatch:
                 break
             return record if record.archive == self.id else None
         return None
@@ -184,7 +182,7 @@ class Archive:
         documents = self.intact_cluster(), self.idle_record(), *self.heads()
         return max(one.time_ms for one in documents if one is not None)
 
-    def _read(self, name: str, kind: type[D]) -> D:
+    def _read[D: Document](self, name: str, kind: type[D]) -> D:
         try:
             return cuts.decode(self._bytes(name), kind, name)
         except FileNotFoundError:
@@ -230,7 +228,7 @@ class Archive:
                 return self.cluster_manifest(number)
             except cuts.NewerFormat:
                 raise
-            except (BackupDamaged, NotEncrypted):
+            except BackupDamaged, NotEncrypted:
                 continue
         return None
 

@@ -7,8 +7,6 @@ Invariant: the times in a history never go back. When the clock is set far back,
 Invariant: a successor keeps the former owners and the marks of the history that it replaces.
 """
 
-from __future__ import annotations
-
 import logging
 import random
 from collections.abc import Iterable

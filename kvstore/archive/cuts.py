@@ -12,11 +12,9 @@ Invariant: decoding returns a document whose bytes match its checksum, or raises
 Invariant: unknown fields are rejected. Names hold no user data, because they are not encrypted.
 """
 
-from __future__ import annotations
-
 import hashlib
 import re
-from typing import Annotated, Any, Literal, TypeVar
+from typing import Annotated, Any, Literal
 
 import msgspec
 
@@ -166,9 +164,6 @@ class IdleRecord(Document, frozen=True, kw_only=True):
     unchanged: dict[str, tuple[Number, Milliseconds]]  # by series: a cut, and a time at which it was still current
 
 
-D = TypeVar("D", bound=Document)
-
-
 class _Version(msgspec.Struct):
     format: int
 
@@ -213,7 +208,7 @@ def idle_name(record: IdleRecord) -> str:
     return f"idle/{record.time_ms:015}-{record.checksum[:16]}.json"
 
 
-def sealed(document: D) -> D:
+def sealed[D: Document](document: D) -> D:
     """The document with its checksum."""
     body = msgspec.json.encode(msgspec.structs.replace(document, checksum=""))
     return msgspec.structs.replace(document, checksum=hashlib.sha256(body + b"\n").hexdigest())
@@ -224,7 +219,7 @@ def encode(document: Document) -> bytes:
     return msgspec.json.encode(document) + b"\n"
 
 
-def decode(data: bytes, kind: type[D], name: str) -> D:
+def decode[D: Document](data: bytes, kind: type[D], name: str) -> D:
     """Raises BackupDamaged."""
     head = _HEAD.match(data)
     if head is None:

@@ -3,8 +3,6 @@
 Invariant: a history is a whole archive in its own folder, so it can neither hide nor prune another.
 """
 
-from __future__ import annotations
-
 from collections.abc import Container
 from itertools import chain, count
 

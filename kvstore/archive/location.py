@@ -1,7 +1,5 @@
 """Looks at the histories of a location: which one a cluster may write to, and whether others are being written."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from dataclasses import replace

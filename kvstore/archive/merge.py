@@ -9,8 +9,6 @@ Invariant: an iteration ends normally only if each piece that it used matches it
 Besides BackupDamaged, calls raise the store's errors and ScratchFailed.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Callable, Generator, Iterator, Sequence
 from contextlib import closing
@@ -155,7 +153,7 @@ class Merge:
         self.load()
         deque(self._read(self._base, no_progress), maxlen=0)
 
-    def _read(self, cuts: Sequence[tuple[Cut, int]], advance: Advance) -> Generator[Row, None, None]:
+    def _read(self, cuts: Sequence[tuple[Cut, int]], advance: Advance) -> Generator[Row]:
         """The rows in the range, cut by cut."""
         low, high = DATA + self._range[0], DATA + self._range[1]
         wanted = [(piece, age_ms) for cut, age_ms in cuts for piece in cut.pieces if overlap(piece.range, self._range)]

@@ -12,8 +12,6 @@ Invariant: only a promotion makes another cluster refuse its clients, and only u
 Invariant: a history that moves to a promoted cluster is marked, even if the promotion itself could not reach it.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass

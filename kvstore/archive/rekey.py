@@ -4,8 +4,6 @@ Invariant: a file is replaced atomically, and only after all of it was authentic
            manifests have checksums of, does not change.
 """
 
-from __future__ import annotations
-
 from contextlib import suppress
 from functools import partial
 

@@ -8,8 +8,6 @@ Invariant: a cluster's cuts last for its own retention, also after another has t
 Invariant: a clock that jumps forward expires nothing, because the retention does not count the pause that it leaves.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Iterator, Mapping
 from contextlib import suppress
@@ -78,7 +76,7 @@ def rebase(archive: Archive, series_id: str, attempt_id: str) -> Cut | None:
     attempt = Attempt(series_id, cut.number, cuts.MERGED + attempt_id)
     try:
         pieces = tuple(merge.write_base(archive, chain, attempt.new_name))
-    except (StoreError, BackupDamaged, KeyMismatch, ScratchFailed):
+    except StoreError, BackupDamaged, KeyMismatch, ScratchFailed:
         with suppress(StoreError):
             attempt.discard(store)
         raise

@@ -6,8 +6,6 @@ Invariant: the pin of a killed attempt is released by the next one, or if it lef
 Invariant: a cut counts as stored only if the archive was there before and after, and all its pieces are.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections.abc import Callable
@@ -185,7 +183,7 @@ class SeriesWriter:
         if reason == DELETED:
             try:
                 await self._shared.cluster.changed(self.keyspace.name, self.head.snapshot)
-            except (Forbidden, Unauthenticated):  # it may only be hidden
+            except Forbidden, Unauthenticated:  # it may only be hidden
                 raise
             except KVError:
                 pass

@@ -1,7 +1,5 @@
 """A follower's upkeep of its history: when to merge a chain into a base, and how far to prune."""
 
-from __future__ import annotations
-
 import logging
 import random
 from functools import partial

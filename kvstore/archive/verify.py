@@ -7,8 +7,6 @@ Pieces that no manifest lists are counted, not reported: a follower is writing t
 loss of a series' newest manifest is thus noticed only once an IdleRecord names it.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_right
 from collections import Counter
 from collections.abc import Iterator

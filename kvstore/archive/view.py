@@ -3,8 +3,6 @@
 Invariant: a damaged series hides no other, but `damage_at` lists it, and the caller decides whether it matters.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
@@ -58,7 +56,7 @@ class ArchiveView(Archive):
         """A damaged manifest is replaced by one without credentials, limits and settings, so that it hides no data."""
         try:
             return super().cluster_at(time_ms)
-        except (BackupDamaged, NotEncrypted):
+        except BackupDamaged, NotEncrypted:
             if self._substitute is None:
                 raise
             return self._substitute

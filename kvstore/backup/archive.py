@@ -5,8 +5,6 @@ The backup is staged and packed in PATH.part, then renamed. A crash leaves eithe
 Invariant: the file is complete and fsynced before it is renamed to PATH. An existing file is never replaced.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import io

@@ -6,8 +6,6 @@ Invariant: memory holds about `memory_bytes` of changes, plus one block per run.
 Invariant: fewer than `fan_in` runs exist per level, so open files grow with the logarithm of the data.
 """
 
-from __future__ import annotations
-
 import heapq
 from collections.abc import Iterable, Iterator, Sequence
 from itertools import chain

@@ -3,8 +3,6 @@
 Invariant: a range is [start, end), with start < end.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 
 Range = tuple[bytes, bytes]

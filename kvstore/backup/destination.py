@@ -9,8 +9,6 @@ Invariant: a piece is reused only after all its checksums are verified.
 Invariant: all files of a finished backup are encrypted with the same key, or none is.
 """
 
-from __future__ import annotations
-
 import secrets
 from collections.abc import Callable
 from functools import partial

@@ -3,14 +3,12 @@
 Invariant: only the lock holder writes to the directory. So its pieces are simply numbered, and deleted once useless.
 """
 
-from __future__ import annotations
-
 import math
 import os
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
-from typing import Self, TypeVar
+from typing import Self
 
 from kvstore.backup import manifest
 from kvstore.backup.destination import Destination, DestinationRefused
@@ -19,7 +17,6 @@ from kvstore.backup.files import MANIFEST, PIECE
 from kvstore.backup.store import LOST_AND_FOUND, UPLOADS, DirectoryStore, FileUpload, StoreError, Upload, check_name
 from kvstore.system.private_files import FILE_MODE, make_private_directory
 
-T = TypeVar("T")
 PART = ".part"
 LOCK_FILE = "backup.lock"
 PACKED = "packed.tar" + PART
@@ -82,7 +79,7 @@ def _is_partial(name: str) -> bool:
     return name == PACKED or (whole != name and (whole == MANIFEST or PIECE.fullmatch(whole) is not None))
 
 
-async def _directly(call: Callable[[], T], /) -> T:
+async def _directly[T](call: Callable[[], T], /) -> T:
     """Without a thread, no write can outlast the lock."""
     return call()
 

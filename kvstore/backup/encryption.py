@@ -10,8 +10,6 @@ Invariant: `decrypt` yields only authenticated bytes, and ends without an error 
 Invariant: a KeyMismatch is not a BackupDamaged. Callers discard damaged files, and a wrong key must not cause that.
 """
 
-from __future__ import annotations
-
 import base64
 import hmac
 import re

@@ -5,14 +5,12 @@ Invariant: bases and increments have separate streams, so that no base, however 
 Invariant: memory is bounded by one block and one upload per stream.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncGenerator, Awaitable, Callable, Iterable, Iterator
 from contextlib import aclosing, suppress
 from dataclasses import dataclass, replace
 from functools import partial
-from typing import Protocol, TypeVar
+from typing import Protocol
 
 from kvstore.backup.frames import BackupDamaged, Frame, Kind, PieceHeader, decode_header
 from kvstore.backup.piece import PieceCheck, PieceEncoder, PieceInfo
@@ -35,11 +33,9 @@ PAUSE_SECONDS = 0.2  # doubles
 _FAILURES = (KVError, StoreError, BackupDamaged)
 _FINAL = (Compacted, Forbidden, Unauthenticated, Invalid, OnlyCopyDamaged)
 
-T = TypeVar("T")
-
 
 class Blocking(Protocol):
-    def __call__(self, call: Callable[[], T], /) -> Awaitable[T]:
+    def __call__[T](self, call: Callable[[], T], /) -> Awaitable[T]:
         """Run a call that waits for the store, without holding up the event loop."""
 
 
@@ -65,7 +61,7 @@ class PieceRequest:
 
 
 class PieceSource(Protocol):
-    def read(self, request: PieceRequest) -> AsyncGenerator[Frame, None]:
+    def read(self, request: PieceRequest) -> AsyncGenerator[Frame]:
         """The frames of one piece, which begins at `request.start` and may end early. Raises KVError, BackupDamaged."""
 
 

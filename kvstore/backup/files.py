@@ -5,8 +5,6 @@ Invariant: tar extensions (links, long names, sparse files) are rejected, so eac
            archive cannot force large allocations.
 """
 
-from __future__ import annotations
-
 import os
 import re
 import tarfile

@@ -15,8 +15,6 @@ Invariant: a piece is H, then blocks numbered 0, 1, ..., then E; everything else
 Invariant: decoding gives frames within FRAME_BYTES_MAX or raises BackupDamaged, whatever the bytes.
 """
 
-from __future__ import annotations
-
 import struct
 import zlib
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """Opens the store that a URL names."""
 
-from __future__ import annotations
-
 import re
 from pathlib import Path
 

@@ -4,8 +4,6 @@ Invariant: `finished` returns a manifest only if the pieces cover every keyspace
 Invariant: unknown fields are rejected. Increase FORMAT for anything that older readers must not ignore.
 """
 
-from __future__ import annotations
-
 import hashlib
 from collections.abc import Iterable, Mapping
 from types import MappingProxyType

@@ -4,8 +4,6 @@ Invariant: `PieceCheck` accepts a record only if its frame, block and record che
            and in order. Only an increment may have tombstones.
 """
 
-from __future__ import annotations
-
 import hashlib
 import os
 from collections.abc import Callable, Iterator

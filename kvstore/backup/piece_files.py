@@ -4,8 +4,6 @@ Invariant: reading ends normally only if the file is exactly the one that the ma
 Invariant: `fetch_ahead` holds at most `parallel` files of PREFETCH_BYTES_MAX each.
 """
 
-from __future__ import annotations
-
 import hashlib
 from collections import deque
 from collections.abc import Callable, Generator, Iterable, Iterator, Sequence
@@ -86,7 +84,7 @@ def read_info(store: Store, name: str) -> PieceInfo:
     return decoder.info(name)
 
 
-def fetch_ahead(store: Store, pieces: Iterable[PieceInfo], parallel: int) -> Generator[PieceFile, None, None]:
+def fetch_ahead(store: Store, pieces: Iterable[PieceInfo], parallel: int) -> Generator[PieceFile]:
     """Download small files while earlier ones are in use. With `parallel` 1, no thread is started."""
     files = (PieceFile(store, piece) for piece in pieces)
     if parallel <= 1:

@@ -3,8 +3,6 @@
 Invariant: a keyspace whose renewal is slow or fails delays that of no other.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections.abc import Callable, Iterable

@@ -7,8 +7,6 @@ Invariant: no key is in two pieces: only gaps are requested, and a piece lies wi
 Invariant: a keyspace whose snapshot is lost is read again from its start. Only after RESTARTS is it read per shard.
 """
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections import Counter, defaultdict

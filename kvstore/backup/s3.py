@@ -9,8 +9,6 @@ Invariant: each object carries a random id of its upload. When a retried request
 Invariant: credentials are fetched from a metadata service only on request.
 """
 
-from __future__ import annotations
-
 import base64
 import hashlib
 import os

@@ -4,22 +4,18 @@ Invariant: the file has no name, and is encrypted under a key that exists only i
            key or value stays readable on disk.
 """
 
-from __future__ import annotations
-
 import errno
 import os
 import tempfile
 from collections.abc import Iterator
 from pathlib import Path
-from typing import IO, Generic, NamedTuple, TypeVar
+from typing import IO, NamedTuple
 
 import msgspec
 from cryptography.exceptions import InvalidTag
 from cryptography.hazmat.primitives.ciphers.aead import AESGCM
 
 from kvstore.storage.disk_watch import disk_space
-
-T = TypeVar("T")
 
 
 class Folder(NamedTuple):
@@ -38,7 +34,7 @@ class ScratchFailed(Exception):
         super().__init__(f"cannot use a temporary file (TMPDIR chooses the directory): {self.cause}")
 
 
-class Scratch(Generic[T]):
+class Scratch[T]:
     """Write all blocks, read them any number of times, and call `close`. Methods raise ScratchFailed."""
 
     def __init__(self, block: type[T], folder: Folder | None = None) -> None:

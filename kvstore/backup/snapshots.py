@@ -5,8 +5,6 @@ Their tokens are kept with the backup's pieces, so an interrupted run can contin
 Invariant: a backup never fails for lack of a snapshot. The pieces' revisions decide whether a keyspace is consistent.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from contextlib import suppress
 

@@ -8,8 +8,6 @@ Invariant: FileNotFoundError means that the store answered and has no such file.
            not read it. Any other failure is a StoreError.
 """
 
-from __future__ import annotations
-
 import errno
 import os
 import re

@@ -4,8 +4,6 @@ Invariant: if no problem is reported, the manifest is valid, its pieces cover ev
            and record checksums match.
 """
 
-from __future__ import annotations
-
 from kvstore.backup import manifest
 from kvstore.backup.encryption import KeyMismatch
 from kvstore.backup.files import MANIFEST, PIECE

@@ -8,8 +8,6 @@ Invariant: a pool never has less than its floor, and lending never takes the las
 Invariant: what a pool holds without having asked counts in full. While that overdraws the account, no pool grows.
 """
 
-from __future__ import annotations
-
 from kvstore.base.pool import Pool
 
 

@@ -3,8 +3,6 @@
 Timers use the event loop's `call_later`, which a simulated loop also virtualizes.
 """
 
-from __future__ import annotations
-
 import time
 from pathlib import Path
 from typing import Protocol

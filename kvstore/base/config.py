@@ -3,8 +3,6 @@
 Invariant: every instance is valid. The constructor raises StartRefused for a bad value.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Mapping
 from dataclasses import dataclass, field

@@ -6,8 +6,6 @@ Invariant: a finding counts as repaired only after the replacement was verified 
 Invariant: at most FINDINGS_MAX findings are kept, and repaired ones are dropped first.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable
 from enum import StrEnum
 

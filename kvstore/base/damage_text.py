@@ -3,8 +3,6 @@
 Invariant: no text here contains a finding's detail, which may quote a key.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 
 from kvstore.base import documents

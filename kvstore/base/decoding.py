@@ -1,7 +1,5 @@
 """Recognizes the type of a file that a person saved, and turns its bytes into text."""
 
-from __future__ import annotations
-
 import json
 import re
 

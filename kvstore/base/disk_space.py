@@ -7,8 +7,6 @@ terabytes with other programs.
 Invariant: a disk is nearly full before it is full.
 """
 
-from __future__ import annotations
-
 import msgspec
 
 from kvstore.base import documents

@@ -6,8 +6,6 @@ Invariant: an error is `definite` only if the operation did not and will not tak
 Source: the definite/indefinite distinction follows Jepsen's Maelstrom; problem details are RFC 9457.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import dataclass, replace
 from enum import IntEnum, StrEnum

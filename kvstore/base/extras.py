@@ -3,8 +3,6 @@
 Invariant: the advice never names this package, because `kvstore` on PyPI is another project.
 """
 
-from __future__ import annotations
-
 import shlex
 import sys
 from importlib import metadata

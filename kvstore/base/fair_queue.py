@@ -3,19 +3,15 @@
 Invariant: within a keyspace, items keep their order. A keyspace saves up no credit while it is idle.
 """
 
-from __future__ import annotations
-
 import heapq
 from collections import deque
 from collections.abc import Hashable
 from itertools import count
-from typing import Generic, TypeVar
 
 Keyspace = Hashable  # its number or its name, or whatever else tells whose an item is
-T = TypeVar("T")
 
 
-class FairQueue(Generic[T]):
+class FairQueue[T]:
     """Each `pop` is followed by one `charge`. Items may be added in between."""
 
     __slots__ = ("_arrivals", "_current", "_items", "_least", "_order", "_size")

@@ -6,8 +6,6 @@ Invariant: health never affects safety. It decides only who should lead, and wha
 Invariant: health is relative. A leadership moves only to a node with a lower `Severity`.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection
 from enum import IntEnum, StrEnum
 from typing import Annotated

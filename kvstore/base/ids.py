@@ -1,7 +1,5 @@
 """Identifiers. None is ever reused."""
 
-from __future__ import annotations
-
 import random
 from typing import NewType
 

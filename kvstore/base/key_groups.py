@@ -7,8 +7,6 @@ Invariant: a group is exactly the range [name, group_end(name)), because no suff
 Invariant: a split at `key` divides a group only if `key` is in the group and is not its name.
 """
 
-from __future__ import annotations
-
 from kvstore.base.limits import KEY_BYTES_MAX
 
 

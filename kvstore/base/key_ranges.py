@@ -1,7 +1,5 @@
 """Arithmetic on key ranges. A range is [start, end), and an empty end is unbounded."""
 
-from __future__ import annotations
-
 from kvstore.base.limits import LONG_KEY_BYTES_MAX
 
 

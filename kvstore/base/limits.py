@@ -3,8 +3,6 @@
 Invariant: the relations asserted at the end of this module always hold.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass, replace
 from functools import lru_cache
 

@@ -9,15 +9,12 @@ Invariant: a small request waits for about one slice: a few iterations pass betw
 Invariant: neither slices nor waits earn anything, so classes, flushes and other processes cannot lengthen a slice.
 """
 
-from __future__ import annotations
-
 import asyncio
 import time
 from abc import ABC, abstractmethod
 from collections import deque
 from collections.abc import Callable, Generator, Sequence
 from math import inf
-from typing import Generic, TypeVar
 
 from kvstore.base.fair_queue import FairQueue, Keyspace
 from kvstore.base.ids import SYSTEM_KEYSPACE
@@ -29,10 +26,8 @@ AT_ONCE_SECONDS = 2 * SLICE_SECONDS  # for each class in one iteration, before i
 GAP_ITERATIONS = 6  # what a small request needs from arrival to response; idle ones take microseconds
 MAPPED_PER_STEP = 64
 
-_T = TypeVar("_T")
-_R = TypeVar("_R")
 
-Steps = Generator[bool | None, None, _T]
+type Steps[T] = Generator[bool | None, None, T]
 """A job without I/O, which yields wherever it may be paused. Yielding True ends the slice early."""
 
 
@@ -97,12 +92,12 @@ class LongWork:
             self._round()
 
 
-class _WorkClass(ABC, Generic[_T]):
+class _WorkClass[T](ABC):
     def __init__(self, scheduler: LongWork, *, share: float) -> None:
         self.scheduler = scheduler
         self.until = 0.0  # the end of the current slice
         self._share = share
-        self._waiting: FairQueue[_T] = FairQueue()
+        self._waiting: FairQueue[T] = FairQueue()
         self._paid = 0.0  # the `between_seconds` up to which it has had its share
         self._began: float | None = None  # set during a slice
 
@@ -123,7 +118,7 @@ class _WorkClass(ABC, Generic[_T]):
     def end_slice(self, now: float) -> None:
         self._began = None
 
-    def _add(self, keyspace: Keyspace, item: _T, *, first: bool = False) -> None:
+    def _add(self, keyspace: Keyspace, item: T, *, first: bool = False) -> None:
         if not self._waiting:
             self._paid = self.scheduler.between_seconds
         self._waiting.add(keyspace, item, first=first)
@@ -254,17 +249,17 @@ class Slices:
         await self._work.next_slice(self._keyspace)
         self._until = self._work.until
 
-    async def run(self, steps: Steps[_T]) -> _T:
+    async def run[T](self, steps: Steps[T]) -> T:
         while True:
             try:
                 ended = next(steps)
             except StopIteration as stop:
-                result: _T = stop.value
+                result: T = stop.value
                 return result
             if ended or self.used_up:
                 await self.next()
 
-    async def map(self, convert: Callable[[_T], _R], items: Sequence[_T]) -> list[_R]:
+    async def map[T, R](self, convert: Callable[[T], R], items: Sequence[T]) -> list[R]:
         """For conversions that take microseconds each."""
         converted = list(map(convert, items[:MAPPED_PER_STEP]))
         for first in range(MAPPED_PER_STEP, len(items), MAPPED_PER_STEP):
@@ -273,11 +268,11 @@ class Slices:
         return converted
 
 
-def finish(steps: Steps[_T]) -> _T:
+def finish[T](steps: Steps[T]) -> T:
     """Run the rest of a job without pausing."""
     try:
         while True:
             next(steps)
     except StopIteration as stop:
-        result: _T = stop.value
+        result: T = stop.value
         return result

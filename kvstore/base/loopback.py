@@ -1,7 +1,5 @@
 """Tells the addresses whose traffic never leaves the machine. Cheap to import, for clients."""
 
-from __future__ import annotations
-
 import ipaddress
 
 

@@ -10,8 +10,6 @@ Invariant: the sizes depend on the budget alone, never on the machine. None of t
            nodes with different budgets hold the same data.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 from kvstore.base import documents, limits

@@ -9,8 +9,6 @@ Invariant: each node has its own registry, so nodes can share a process.
 Invariant: label values come from fixed sets, never from client input.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_left
 from collections import defaultdict
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence

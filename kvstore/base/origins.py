@@ -1,7 +1,5 @@
 """Web origins (RFC 6454), as given to --allowed-origins, and how a program shows that it is no web page."""
 
-from __future__ import annotations
-
 import re
 
 PROGRAM_HEADER = "Sec-Kv-Program"  # browsers let no page set a header that starts with Sec-

@@ -4,8 +4,6 @@ Invariant: decoding checks every name and bound, so a decoded document is safe t
 Invariant: defaults are omitted when encoding, so a new field does not change the checksum of an existing backup.
 """
 
-from __future__ import annotations
-
 import re
 from typing import Annotated, Literal
 

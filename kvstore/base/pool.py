@@ -5,8 +5,6 @@ Invariant: renewals and finishing steps have a reserve that other work cannot ta
 Invariant: an empty pool grants any amount up to its total, less what it has lent (account.py).
 """
 
-from __future__ import annotations
-
 import asyncio
 import sys
 from collections.abc import Hashable

@@ -7,8 +7,6 @@ Invariant: a key changes at most once per revision, and a revision's changes are
            change is therefore such a map too: its revision up to that key, and the one before for the rest.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_left, bisect_right
 from collections.abc import Iterable, Iterator
 

@@ -1,7 +1,5 @@
 """Token buckets. The caller supplies the time."""
 
-from __future__ import annotations
-
 from collections import OrderedDict
 
 KEYS_MAX = 4_096

@@ -5,8 +5,6 @@ A token is not a credential. The checksum detects damage, and access is checked 
 Invariant: for any text, `decode_token` returns a valid position or raises InvalidResumeToken.
 """
 
-from __future__ import annotations
-
 import base64
 import zlib
 from hashlib import blake2b
@@ -48,7 +46,7 @@ def decode_token(token: str) -> tuple[bytes, Position]:
             bounds = [start for start, _ in pieces] + ([end] if end else [])
             if all(low < high for low, high in pairwise(bounds)):
                 return origin, Position(pieces, end)
-    except (ValueError, msgspec.DecodeError):
+    except ValueError, msgspec.DecodeError:
         pass
     raise InvalidResumeToken("the resume token is malformed")
 

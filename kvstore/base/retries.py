@@ -5,18 +5,12 @@ Invariant: a first attempt that succeeds costs only this call. A rewind makes on
            message; tenacity would add some 30 µs to each.
 """
 
-from __future__ import annotations
-
 import asyncio
 import math
 from collections.abc import Awaitable, Callable
-from typing import TypeVar
-
-T = TypeVar("T")
-E = TypeVar("E", bound=Exception)
 
 
-async def retry(
+async def retry[T, E: Exception](
     attempt: Callable[[], Awaitable[T]],
     errors: type[E] | tuple[type[E], ...],
     *,

@@ -7,8 +7,6 @@ Invariant: a floor is not ahead of the clock unless the data was. A later restor
 Invariant: until 2044 the floor is below 10^14, from where etcd clients that use lua-cjson round numbers.
 """
 
-from __future__ import annotations
-
 SECOND = 1 << 17
 EPOCH_SECONDS = 1_577_836_800  # 2020: early enough to pass two recoveries by releases before 0.6, of 10^13 each
 DISAGREEMENT_MAX = 10**12  # four months of 100,000 writes per second

@@ -5,8 +5,6 @@ Invariant: in a descriptor, `start < end`, and both are full keys (a 4-byte big-
 Invariant: `version` increases with each split and merge, `conf` with each membership change.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from enum import IntEnum
 

@@ -3,8 +3,6 @@
 Invariant: decoding checks every bound, so a decoded document is safe to store.
 """
 
-from __future__ import annotations
-
 from typing import Annotated, Literal
 
 import msgspec

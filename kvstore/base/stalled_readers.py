@@ -6,8 +6,6 @@ would let stalled readers hold up those that keep up. A watch that is disconnect
 Invariant: after `make_room`, a keyspace is within its share of the pool, or has no other stalled reader.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 from kvstore.base.pool import BEGUN, Hold

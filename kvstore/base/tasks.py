@@ -3,13 +3,9 @@
 Invariant: tasks are cancelled in the order of their creation, so that simulations are repeatable.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Coroutine
-from typing import Any, TypeVar
-
-_T = TypeVar("_T")
+from typing import Any
 
 
 class Tasks:
@@ -28,9 +24,9 @@ class Tasks:
     def __len__(self) -> int:
         return len(self._running)
 
-    def spawn(
-        self, work: Coroutine[Any, Any, _T], name: str | None = None, *, awaited: bool = False
-    ) -> asyncio.Task[_T]:
+    def spawn[T](
+        self, work: Coroutine[Any, Any, T], name: str | None = None, *, awaited: bool = False
+    ) -> asyncio.Task[T]:
         """With `awaited`, an exception is left to the caller, who must take the task's result."""
         task = (self._loop or asyncio.get_running_loop()).create_task(work, name=name)
         self._running[task] = awaited

@@ -1,7 +1,5 @@
 """Sizes, durations, counts and users' text, as people read them."""
 
-from __future__ import annotations
-
 import re
 
 _QUOTATION = re.compile(r"""(?:(?<!\w)b?\\*['"]|\.\.\.).*""", re.DOTALL)

@@ -9,8 +9,6 @@ Invariant: `real` and `stamped_at` never decrease as their argument rises, so th
 Invariant: without a correction, every conversion returns its argument.
 """
 
-from __future__ import annotations
-
 from itertools import pairwise
 from typing import Final, NamedTuple
 

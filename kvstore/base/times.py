@@ -4,8 +4,6 @@ Invariant: a time without a zone is refused. Guessing one would silently select 
 Invariant: times are rounded down, so a change made after a time never counts as before it.
 """
 
-from __future__ import annotations
-
 import re
 from datetime import UTC, datetime, timedelta
 

@@ -7,8 +7,6 @@ last, so they end only when memory is short. Their clients reconnect and resume,
 Invariant: while memory is short, such connections keep only what their pool has, apart from the one that was busy last.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 

@@ -4,8 +4,6 @@ Invariant: a secret's name has only 16 bits of its hash. That tells two secrets 
            reach. It does help to guess a weak one.
 """
 
-from __future__ import annotations
-
 import hashlib
 from collections.abc import Sequence
 

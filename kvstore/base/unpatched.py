@@ -1,7 +1,5 @@
 """Reaches the standard library's own functions in a program that gevent has patched."""
 
-from __future__ import annotations
-
 import sys
 from typing import Any
 

@@ -3,8 +3,6 @@
 Invariant: if two nodes claim to lead a shard, the higher term wins.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import dataclass
 

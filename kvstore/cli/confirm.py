@@ -1,7 +1,5 @@
 """Asks the user a question while a command's event loop runs."""
 
-from __future__ import annotations
-
 import os
 import sys
 

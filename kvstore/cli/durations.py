@@ -1,7 +1,5 @@
 """Parses durations and times on the command line. click reports a ValueError from a parser as a usage error."""
 
-from __future__ import annotations
-
 import re
 from datetime import UTC, datetime, timedelta
 from fractions import Fraction

@@ -3,8 +3,6 @@
 Invariant: a full, closed or non-Unicode standard stream never causes a traceback, not even at interpreter exit.
 """
 
-from __future__ import annotations
-
 import contextlib
 import io
 import os

@@ -1,7 +1,5 @@
 """Entry points of `kvstore` and `kvctl`."""
 
-from __future__ import annotations
-
 import functools
 import importlib
 from collections.abc import Mapping

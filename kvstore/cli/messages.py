@@ -1,7 +1,5 @@
 """Prints the notes and warnings of the packages below the command line."""
 
-from __future__ import annotations
-
 import logging
 
 from kvstore.base.text import visible

@@ -1,7 +1,5 @@
 """The progress bar of import, export and the load phase of bench: on stderr, and only when that is a terminal."""
 
-from __future__ import annotations
-
 import sys
 import time
 from types import TracebackType

@@ -9,8 +9,6 @@ Invariant: a lone value is escaped only for a terminal (`print_value`). A listin
            breaks and tabs as separators.
 """
 
-from __future__ import annotations
-
 import base64
 import json
 import re
@@ -43,7 +41,7 @@ def parse_line(line: bytes | str) -> dict[str, Any]:
     try:
         try:
             fields = _decode(line)
-        except (msgspec.ValidationError, UnicodeEncodeError):
+        except msgspec.ValidationError, UnicodeEncodeError:
             fields = json.loads(line)  # a huge number or an undecodable byte is harmless in a field that is ignored
     except UnicodeError:
         raise BadLine(f"the line {_NOT_UNICODE}") from None

@@ -3,8 +3,6 @@
 Invariant: JSON goes to stdout as UTF-8, one value and a line break; tables never wrap a row when piped.
 """
 
-from __future__ import annotations
-
 import json
 import re
 import shutil
@@ -41,7 +39,7 @@ def to_json(value: Any, *, pretty: bool = False) -> bytes:
 
     try:
         data = msgspec.json.encode(value, enc_hook=str)
-    except (TypeError, UnicodeEncodeError):  # a key of None, or a file name that is not UTF-8
+    except TypeError, UnicodeEncodeError:  # a key of None, or a file name that is not UTF-8
         return json.dumps(value, default=str).encode()
     if pretty:
         data = msgspec.json.format(data)

@@ -1,7 +1,5 @@
 """Parses sizes in options and settings."""
 
-from __future__ import annotations
-
 import math
 import re
 from fractions import Fraction

@@ -3,8 +3,6 @@
 Invariant: while a command works, the collector runs as usual, so the memory of a long command stays bounded.
 """
 
-from __future__ import annotations
-
 import atexit
 import functools
 import gc

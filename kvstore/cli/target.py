@@ -6,8 +6,6 @@ Invariant: `Target` is complete before a command runs, and `run` turns every sto
            exit code.
 """
 
-from __future__ import annotations
-
 import functools
 import math
 import os
@@ -16,7 +14,7 @@ from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine
 from contextlib import asynccontextmanager
 from dataclasses import dataclass, field, replace
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import TYPE_CHECKING, Any
 from urllib.parse import urlsplit
 
 import click
@@ -35,8 +33,6 @@ if TYPE_CHECKING:
     from kvstore.client.credentials import Credentials
     from kvstore.remote.rest import Report, Rest
 
-R = TypeVar("R")
-FC = TypeVar("FC", bound=Callable[..., Any] | click.Command)
 
 OPERATION_SECONDS = 10.0
 DEFAULT_ENDPOINTS = "127.0.0.1:7001,127.0.0.1:7002,127.0.0.1:7003"
@@ -98,7 +94,7 @@ class Target:
 
         return self._build(Client, keyspace=self.keyspace, timeout=self.timeout or OPERATION_SECONDS)
 
-    def _build(self, kind: Callable[..., R], **options: Any) -> R:
+    def _build[R](self, kind: Callable[..., R], **options: Any) -> R:
         files = {name: getattr(self, name) for name in _CREDENTIAL_FILES}
         token = (self.token or os.environ.get("KVCTL_TOKEN") or None) if self.token_file is None else None
         try:
@@ -174,7 +170,7 @@ def target_of(context: click.Context) -> Target:
     return context.ensure_object(Target)
 
 
-def target_options(function: FC, *, outermost: bool = False) -> FC:
+def target_options[FC: Callable[..., Any] | click.Command](function: FC, *, outermost: bool = False) -> FC:
     """Add the shared options. Only the outermost command reads the environment; subcommands override it."""
     decorators = (
         click.option(
@@ -265,7 +261,7 @@ def run(target: Target, body: Callable[[], Awaitable[None]]) -> None:
     except BrokenPipeError:
         sys.stderr.close()  # the reader has exited (kvctl scan | head): stay silent, also at exit
         sys.exit(failure.FAILED if _only_reads() else failure.UNKNOWN)
-    except (click.ClickException, click.Abort, click.exceptions.Exit):
+    except click.ClickException, click.Abort, click.exceptions.Exit:
         raise
     except Exception as error:
         stop(target, _unhandled(error))
@@ -340,7 +336,7 @@ def _on_loop_error(loop: asyncio.AbstractEventLoop, context: dict[str, Any]) -> 
         loop.default_exception_handler(context)
 
 
-async def _as_coroutine(body: Callable[[], Awaitable[R]]) -> R:
+async def _as_coroutine[R](body: Callable[[], Awaitable[R]]) -> R:
     return await body()
 
 

@@ -4,8 +4,6 @@ Invariant: an encoding is never guessed from letter frequencies. It is given, or
 Invariant: undecodable bytes become UNDECODABLE, which has no UTF-8 form and therefore cannot be stored by accident.
 """
 
-from __future__ import annotations
-
 import codecs
 import importlib
 import io

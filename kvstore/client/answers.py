@@ -1,7 +1,5 @@
 """Converts raw results into the values and errors that `Client` returns."""
 
-from __future__ import annotations
-
 import asyncio
 from dataclasses import dataclass
 from typing import Any

@@ -1,7 +1,5 @@
 """An atomic batch: several operations, done together or not at all."""
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Iterable
 from functools import partial
 from operator import index

@@ -5,8 +5,6 @@ Other modules do not depend on HTTP, so tests and simulations can supply their o
 Invariant: every network failure is raised as `ConnectionLost`. Messages arrive complete and in order, or not at all.
 """
 
-from __future__ import annotations
-
 import ipaddress
 import math
 import re

@@ -8,8 +8,6 @@ Invariant: files are validated at construction. If one is unusable later, as dur
            content is used.
 """
 
-from __future__ import annotations
-
 import os
 import re
 import ssl

@@ -7,8 +7,6 @@ Invariant: `token` resumes after the last event that `pop` returned, and before 
 Invariant: frames without events do not make the buffer grow.
 """
 
-from __future__ import annotations
-
 import asyncio
 import copy
 from collections import deque

@@ -1,7 +1,5 @@
 """Fences: conditions that make a write depend on still holding a lock."""
 
-from __future__ import annotations
-
 from typing import Protocol
 
 from kvstore.client.keys import Key, checked_key

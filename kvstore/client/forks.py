@@ -6,8 +6,6 @@ the first one's result. Two that share a socket read each other's replies.
 Invariant: after a fork, the child can neither read from nor write to a socket from `make_socket` or given to `track`.
 """
 
-from __future__ import annotations
-
 import os
 import socket
 from typing import Any, Protocol

@@ -1,7 +1,5 @@
 """Converts key, value and range arguments to bytes. Strings are encoded as UTF-8."""
 
-from __future__ import annotations
-
 import warnings
 from collections.abc import Iterable, Iterator, Mapping, Set
 

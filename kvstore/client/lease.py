@@ -3,8 +3,6 @@
 Invariant: only the process that opened a lease renews or revokes it.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 from contextlib import suppress
@@ -97,7 +95,7 @@ class Lease:
             self._renewer.drop(self.id)
             try:
                 await lease_calls.revoke(self._submitter, self.id, self._timeout if timeout is None else timeout)
-            except (Timeout, Unavailable):
+            except Timeout, Unavailable:
                 lease_calls.revoke_later(self._submitter, self.id)
                 raise
             self._revoked = True
@@ -164,7 +162,7 @@ class SyncLease:
     def wait_lost(self, timeout: float | None = None) -> bool:
         try:
             return self.lost or self._thread.call(self.aio.wait_lost(timeout))
-        except (KVError, RuntimeError):
+        except KVError, RuntimeError:
             if self.lost:  # the client was closed meanwhile
                 return True
             raise

@@ -1,12 +1,9 @@
 """Grants, renews, inspects, lists and revokes leases by id."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Sequence
 from contextlib import suppress
 from dataclasses import dataclass
-from typing import TypeVar
 
 from kvstore.base.errors import KVError, LeaseNotFound, Timeout
 from kvstore.client.answers import unexpected
@@ -15,8 +12,6 @@ from kvstore.client.dispatch.submitter import Submitter
 from kvstore.operations import GetTtl, Mutation, ReadOperation, first_key
 from kvstore.operations import leases as wire
 from kvstore.wire.stream import LINEARIZABLE
-
-T = TypeVar("T")
 
 POLL_SECONDS_MIN = 0.002
 POLL_SECONDS_MAX = 0.1
@@ -119,7 +114,7 @@ async def list_all(submitter: Submitter, timeout: float | None) -> list[LeaseInf
     return sorted(found, key=lambda lease: lease.id)
 
 
-async def _call(
+async def _call[T](
     submitter: Submitter, operation: Mutation | ReadOperation, mode: int, kind: type[T], timeout: float | None
 ) -> T:
     result = await submitter.submit(operation, first_key(operation), mode, None, timeout)

@@ -1,7 +1,5 @@
 """Validates TTLs, revisions, increments and lease ids, and converts them to their wire form."""
 
-from __future__ import annotations
-
 import math
 from numbers import Real
 from operator import index

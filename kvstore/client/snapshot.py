@@ -3,8 +3,6 @@
 Invariant: a read returns the data of that moment or raises. Renewal only keeps the data available.
 """
 
-from __future__ import annotations
-
 import asyncio
 import weakref
 from collections.abc import AsyncIterator, Callable, Coroutine, Iterator

@@ -7,8 +7,6 @@ Invariant: each process has its own thread, session and connections; a forked ch
 Invariant: an interrupted call (Ctrl-C) is cancelled; a mutation may have taken effect nevertheless.
 """
 
-from __future__ import annotations
-
 import copy
 import sys
 import weakref
@@ -16,7 +14,7 @@ from collections.abc import Callable, Coroutine, Iterable, Iterator, Sequence
 from datetime import datetime
 from random import Random
 from types import TracebackType
-from typing import Any, Literal, Protocol, Self, TypeVar, Unpack, cast, overload
+from typing import Any, Literal, Protocol, Self, Unpack, cast, overload
 
 from kvstore.base.errors import KVError
 from kvstore.base.ids import DEFAULT_KEYSPACE_NAME
@@ -59,8 +57,6 @@ from kvstore.operations import (
 from kvstore.operations.folders import Child, Listing
 from kvstore.operations.past import TimedChange
 
-T = TypeVar("T")
-
 
 class SyncBatchBuilder(BatchOperations):
     """`kv.batch().put("a", "1").put("b", "2").commit()`"""
@@ -76,7 +72,7 @@ class SyncBatchBuilder(BatchOperations):
 
 
 class _Runner(Protocol):
-    def __call__(self, call: Coroutine[Any, Any, T], /) -> T: ...
+    def __call__[T](self, call: Coroutine[Any, Any, T], /) -> T: ...
 
 
 class _Opened:
@@ -328,7 +324,7 @@ class SyncClient:
         return results + self._wait(self._client.put_many(part, ttl=ttl, timeout=timeout))
 
     # -- transactions
-    def transact(
+    def transact[T](
         self,
         fn: Callable[[SyncTransaction], T],
         *,
@@ -536,7 +532,7 @@ class SyncClient:
         return SyncWatch(self, watch, self._open().thread)
 
     # -- the thread
-    def run(self, function: Callable[[Client], Coroutine[Any, Any, T]]) -> T:
+    def run[T](self, function: Callable[[Client], Coroutine[Any, Any, T]]) -> T:
         """Run a coroutine function with the underlying Client on its event loop, and wait for the result.
 
         The function must not block: that would hold up other calls and lease renewals.
@@ -558,7 +554,7 @@ class SyncClient:
             return self._open().direct, complete
         return self._client, self._wait
 
-    def _wait(self, work: Coroutine[Any, Any, T]) -> T:
+    def _wait[T](self, work: Coroutine[Any, Any, T]) -> T:
         return self._open().thread.call(work)
 
     def _open(self) -> _Opened:

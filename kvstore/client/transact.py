@@ -4,8 +4,6 @@ Invariant: the function runs again only if its commit was not sent or has defini
 Invariant: neither a result nor an exception that the function computed from stale reads reaches the caller.
 """
 
-from __future__ import annotations
-
 import asyncio
 import random
 from collections.abc import Iterator

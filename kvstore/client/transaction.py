@@ -3,12 +3,10 @@
 Invariant: each attempt has its own object, which refuses all use once the function has returned.
 """
 
-from __future__ import annotations
-
 import inspect
 from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Generator, Iterable, Iterator
 from operator import index
-from typing import Any, NoReturn, Protocol, Self, TypeVar, Unpack, cast
+from typing import Any, NoReturn, Protocol, Self, Unpack, cast
 
 from kvstore.client.batch import check_size
 from kvstore.client.blocking.loop_thread import LoopThread
@@ -21,17 +19,14 @@ from kvstore.client.transact import TransactCall
 from kvstore.operations import Delete, Found, Item, Page, Scan
 from kvstore.operations.folders import Child
 
-T = TypeVar("T")
-T_co = TypeVar("T_co", covariant=True)
-
 ENDED = "the transaction has ended: use it, and its scans, only inside the function that was passed to transact()"
 NOT_AWAITED = "a read was not awaited: with Client, use `async def` and `await txn.get(...)`, or use SyncClient"
 NOT_BLOCKING = "SyncClient.transact needs a plain function: remove `async`, or use Client"
 
 
-class _Cursor(Protocol[T_co]):
+class _Cursor[T](Protocol):
     def request(self) -> Scan | None: ...
-    def items(self, page: Page) -> Iterator[T_co]: ...
+    def items(self, page: Page) -> Iterator[T]: ...
 
 
 class _Attempt:
@@ -111,7 +106,7 @@ class Transaction(_Attempt):
         """Like `Client.children`, and used like `scan`. Within a folder, only changes up to its first key conflict."""
         return TransactionScan(self, ChildCursor(self._active(), *plan(prefix, **options)))
 
-    def _begin(self, keys: Iterable[Key], convert: Callable[[list[Found | None]], T]) -> Coroutine[Any, Any, T]:
+    def _begin[T](self, keys: Iterable[Key], convert: Callable[[list[Found | None]], T]) -> Coroutine[Any, Any, T]:
         checked = list(map(checked_key, keys_of(keys)))
         self._active()
 
@@ -124,12 +119,12 @@ class Transaction(_Attempt):
         self._unawaited.add(work)
         return work
 
-    async def _run(self, function: Callable[[Transaction], Awaitable[T] | T]) -> T:
+    async def _run[T](self, function: Callable[[Transaction], Awaitable[T] | T]) -> T:
         try:
             result = function(self)
             if inspect.isawaitable(result):
                 result = await result
-        except (TypeError, AttributeError):  # typical of a coroutine that was used as a value
+        except TypeError, AttributeError:  # typical of a coroutine that was used as a value
             self._check_awaited()
             raise
         finally:
@@ -146,7 +141,7 @@ class Transaction(_Attempt):
             raise TypeError(NOT_AWAITED)
 
 
-class TransactionScan(AsyncIterator[T]):
+class TransactionScan[T](AsyncIterator[T]):
     """The result of `Transaction.scan` and `Transaction.children`."""
 
     def __init__(self, txn: Transaction, cursor: _Cursor[T]) -> None:
@@ -209,7 +204,7 @@ class SyncTransaction(_Attempt):
     def children(self, prefix: Key = b"", **options: Unpack[ChildOptions]) -> Iterator[Child]:
         return self._items(ChildCursor(self._active(), *plan(prefix, **options)))
 
-    def _items(self, cursor: _Cursor[T]) -> Iterator[T]:
+    def _items[T](self, cursor: _Cursor[T]) -> Iterator[T]:
         self._active()
         while (request := cursor.request()) is not None:
             for item in cursor.items(self._thread.call(self._call.fetch_page(request))):
@@ -221,7 +216,7 @@ class SyncTransaction(_Attempt):
         missing = self._missing(checked)
         return self._read(checked, missing, self._thread.call(self._call.fetch(missing)) if missing else [])
 
-    def _run(self, function: Callable[[SyncTransaction], T]) -> T:
+    def _run[T](self, function: Callable[[SyncTransaction], T]) -> T:
         try:
             result = function(self)
         finally:
@@ -232,7 +227,7 @@ class SyncTransaction(_Attempt):
         return _checked_result(result)
 
 
-async def run(call: TransactCall, function: Callable[[Transaction], Awaitable[T] | T]) -> T:
+async def run[T](call: TransactCall, function: Callable[[Transaction], Awaitable[T] | T]) -> T:
     while True:
         txn = Transaction(call)
         try:
@@ -245,7 +240,7 @@ async def run(call: TransactCall, function: Callable[[Transaction], Awaitable[T]
                 return result
 
 
-def run_blocking(call: TransactCall, thread: LoopThread, function: Callable[[SyncTransaction], T]) -> T:
+def run_blocking[T](call: TransactCall, thread: LoopThread, function: Callable[[SyncTransaction], T]) -> T:
     while True:
         txn = SyncTransaction(call, thread)
         try:
@@ -258,7 +253,7 @@ def run_blocking(call: TransactCall, thread: LoopThread, function: Callable[[Syn
                 return result
 
 
-def _checked_result(result: T) -> T:
+def _checked_result[T](result: T) -> T:
     if inspect.isgenerator(result) or inspect.isasyncgen(result) or isinstance(result, TransactionScan):
         raise TypeError("the function returned a generator or scan, which would run after the commit: return a list")
     return result

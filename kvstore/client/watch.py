@@ -4,8 +4,6 @@ Invariant: a reader waits without holding an event, so a timeout or cancellation
 Invariant: nothing on the loop refers to these objects, so a watch that is dropped without `close` is finalized.
 """
 
-from __future__ import annotations
-
 import asyncio
 import math
 import sys

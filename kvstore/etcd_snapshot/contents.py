@@ -6,8 +6,6 @@ Invariant: values are located, not copied, so a caller can read only those that 
 Invariant: results are provisional until `changes` has ended, because damage may be found in any page.
 """
 
-from __future__ import annotations
-
 from array import array
 from bisect import bisect_left
 from collections import Counter

@@ -11,8 +11,6 @@ Invariant: the database is compacted at its current revision, because it has no 
 Invariant: a key that would expire here also expires in etcd.
 """
 
-from __future__ import annotations
-
 import gc
 import hashlib
 import logging

@@ -7,8 +7,6 @@
 An element's `position` is the distance from the element to its key. A leaf's value follows its key.
 """
 
-from __future__ import annotations
-
 import struct
 
 MAGIC = 0xED0CDAED

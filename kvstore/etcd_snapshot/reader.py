@@ -4,8 +4,6 @@ Invariant: a page is visited at most once, so any file is read in time proportio
 Invariant: memory holds one path of the tree and one byte per page. The file is not mapped.
 """
 
-from __future__ import annotations
-
 import hashlib
 import os
 import struct

@@ -7,8 +7,6 @@ branches level by level, and the root bucket.
 Invariant: every page is in use, and every branch has at least two children, as bbolt requires when it deletes.
 """
 
-from __future__ import annotations
-
 from collections.abc import Generator, Iterable, Iterator, Mapping, Sequence
 from itertools import islice, pairwise
 from typing import NamedTuple

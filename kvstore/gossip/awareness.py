@@ -8,8 +8,6 @@ Invariant: 0 <= score < `health_max`.
 Source: Lifeguard (Dadgar, Phillips, Currey 2017), section 4.1, LHA-Probe.
 """
 
-from __future__ import annotations
-
 
 class Awareness:
     def __init__(self, health_max: int) -> None:

@@ -6,8 +6,6 @@ Invariant: each update is sent at most `limit` times.
 Source: SWIM, section 4.1.
 """
 
-from __future__ import annotations
-
 import msgspec
 
 MISSES_MAX = 8

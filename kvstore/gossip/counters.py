@@ -1,7 +1,5 @@
 """Counters of the protocol core since startup."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field
 
 

@@ -6,8 +6,6 @@ Invariant: network errors never raise; `errors` counts them by name.
 Invariant: it yields to the loop after BATCH datagrams, and queues only WAITING_MAX per address that is being resolved.
 """
 
-from __future__ import annotations
-
 import asyncio
 import errno
 import socket

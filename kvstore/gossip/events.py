@@ -3,8 +3,6 @@
 Invariant: each event is emitted once and holds no reference to the core's mutable state.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field
 
 from kvstore.gossip.member import Member

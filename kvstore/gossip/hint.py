@@ -7,8 +7,6 @@ Invariant: the shard version covering a key rises with every split or merge, so 
 Invariant: an encoded hint has at most HINT_BYTES_MAX bytes and fits an empty packet. `decode` raises only BadHint.
 """
 
-from __future__ import annotations
-
 from typing import Annotated
 
 import msgspec
@@ -114,7 +112,7 @@ def decode(item: Raw) -> Hint:
         raise BadHint("the leader hint is too long")
     try:
         hint = _decode(item)
-    except (msgspec.MsgspecError, ValueError, RecursionError):  # ValueError: invalid UTF-8
+    except msgspec.MsgspecError, ValueError, RecursionError:  # ValueError: invalid UTF-8
         raise BadHint("malformed") from None
     if not is_sound(hint):
         raise BadHint("the leader hint's range is not valid for its keyspace")

@@ -7,8 +7,6 @@ Invariant: a digest is the XOR of one keyed hash per hint, so it is independent 
 Invariant: updates take constant time, and responses have a bounded size.
 """
 
-from __future__ import annotations
-
 import struct
 from collections import OrderedDict
 from hashlib import blake2b

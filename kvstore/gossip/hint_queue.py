@@ -9,8 +9,6 @@ Invariant: above `hints_max`, the oldest of the most-sent hints is dropped.
 Source: SWIM, section 4.1.
 """
 
-from __future__ import annotations
-
 from msgspec import Raw
 
 MISSES_MAX = 8

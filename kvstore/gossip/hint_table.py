@@ -7,11 +7,9 @@ Invariant: `merge` replaces a hint only with an overriding one for the same shar
 Called by: leader_hints, router/shard_map.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_left, bisect_right
 from collections.abc import Callable, Iterator
-from typing import Generic, Protocol, TypeVar
+from typing import Protocol
 
 
 class Ranged(Protocol):
@@ -25,10 +23,7 @@ class Ranged(Protocol):
     def end(self) -> bytes: ...
 
 
-H = TypeVar("H", bound=Ranged)
-
-
-class HintTable(Generic[H]):
+class HintTable[H: Ranged]:
     def __init__(self, overrides: Callable[[H, H], bool]) -> None:
         """`overrides` is a strict total order that returns whether its first argument wins; see hint.py."""
         self._overrides = overrides

@@ -8,8 +8,6 @@ Invariant: hints about this node's former leaderships are stored, so that digest
 Invariant: the table, the queue and each item are bounded, and remote input never raises.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Container, Sequence
 
 from msgspec import Raw

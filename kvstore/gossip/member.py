@@ -9,8 +9,6 @@ Invariant: a record that passes `check` fits a packet, including an accuser.
 Source: SWIM (Das, Gupta, Motivala 2002), section 4.2.
 """
 
-from __future__ import annotations
-
 import re
 from enum import IntEnum
 

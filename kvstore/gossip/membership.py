@@ -10,8 +10,6 @@ Invariant: a member first seen as dead or left is stored so that old updates can
 Source: SWIM, section 4.2; Lifeguard, sections 4.2 and 4.3; the push-pull exception follows memberlist.
 """
 
-from __future__ import annotations
-
 import heapq
 import random
 from collections.abc import Sequence

@@ -4,8 +4,6 @@ Invariant: no packet exceeds `budget`.
 Invariant: at most `outbox_max` packets are queued; further ones are dropped and counted.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from msgspec import Raw

@@ -7,8 +7,6 @@ Invariant: decoded fields are within the bounds declared here. Member records mu
 Invariant: fields are added only at the end, with a default. Any other change needs a new PACKET_VERSION.
 """
 
-from __future__ import annotations
-
 from typing import Annotated
 
 import msgspec
@@ -149,5 +147,5 @@ def decode(payload: bytes) -> Packet:
         raise BadPacket("version")
     try:
         return _decoder.decode(payload)
-    except (msgspec.MsgspecError, ValueError, RecursionError):  # ValueError: invalid UTF-8
+    except msgspec.MsgspecError, ValueError, RecursionError:  # ValueError: invalid UTF-8
         raise BadPacket("malformed") from None

@@ -6,8 +6,6 @@ differ compare buckets and exchange those that differ. Changes spread immediatel
 Invariant: items may be lost, reordered or duplicated; merging is idempotent.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Protocol
 

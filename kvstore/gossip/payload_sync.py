@@ -3,8 +3,6 @@
 Invariant: per peer, a comparison starts at most once per `sync_seconds` and is answered at most twice as often.
 """
 
-from __future__ import annotations
-
 from kvstore.gossip.counters import Counters
 from kvstore.gossip.outbox import Outbox
 from kvstore.gossip.packet import Gossip, Sync

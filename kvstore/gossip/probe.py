@@ -14,8 +14,6 @@ Invariant: an ack counts once, and only if it has the probe's ticket and names t
 Source: SWIM, sections 3.1 and 4.3; Lifeguard, section 4.1.
 """
 
-from __future__ import annotations
-
 import random
 from collections import deque
 from dataclasses import dataclass, field

@@ -13,8 +13,6 @@ Invariant: nothing is merged before the peer is authenticated.
 Invariant: exchanges are bounded in duration and concurrency. An interrupted exchange leaves a valid, partial merge.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections.abc import AsyncIterator, Callable, Sequence
@@ -165,7 +163,7 @@ class PushPull:
                 return True
         except HelloError as error:
             self._log_refusal(error, address)
-        except (ConnectionError, aiohttp.ClientError, TimeoutError):
+        except ConnectionError, aiohttp.ClientError, TimeoutError:
             pass
         return False
 
@@ -212,7 +210,7 @@ class PushPull:
             await self._refuse(websocket, request, HelloError(Fault.TOO_SLOW, "the push-pull exchange timed out"))
         except HelloError as error:
             await self._refuse(websocket, request, error)
-        except (ConnectionError, aiohttp.ClientError):
+        except ConnectionError, aiohttp.ClientError:
             pass  # the peer disconnected and will retry
         finally:
             del self._served[task]

@@ -3,8 +3,6 @@
 Invariant: at most NAMES_MAX addresses are cached and LOOKUPS_MAX resolved at once. `get` never blocks.
 """
 
-from __future__ import annotations
-
 import asyncio
 import ipaddress
 import logging
@@ -73,7 +71,7 @@ class Resolver:
         try:
             host, port = split_address(address)
             number = ipaddress.ip_address(host)
-        except (StartRefused, ValueError):
+        except StartRefused, ValueError:
             return None
         return self._fitting(str(number), port, number.version)
 

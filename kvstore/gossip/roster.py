@@ -8,8 +8,6 @@ Invariant: `living`, the name index and `digest` cover only live members.
 Source: SWIM, section 4.3 (round-robin probe target selection).
 """
 
-from __future__ import annotations
-
 import hashlib
 import random
 from collections.abc import Callable, Iterator

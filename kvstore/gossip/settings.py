@@ -3,8 +3,6 @@
 Defaults follow memberlist's LAN profile unless noted. `__post_init__` asserts the relations between them.
 """
 
-from __future__ import annotations
-
 import math
 from dataclasses import dataclass
 

@@ -7,8 +7,6 @@ Invariant: each accuser counts once, and a confirmation never lengthens the time
 Source: Lifeguard (Dadgar, Phillips, Currey 2017), section 4.2, LHA-Suspicion.
 """
 
-from __future__ import annotations
-
 import math
 from dataclasses import dataclass, field
 

@@ -14,8 +14,6 @@ Invariant: no packet exceeds the budget.
 Source: SWIM (Das, Gupta, Motivala 2002); Lifeguard (Dadgar, Phillips, Currey 2017); memberlist's defaults.
 """
 
-from __future__ import annotations
-
 import random
 from collections.abc import Sequence
 

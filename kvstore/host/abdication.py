@@ -8,8 +8,6 @@ Invariant: no leadership goes to a node with damage, which would have to pass it
 Invariant: a transfer blocks writes, so the pause between a group's attempts grows.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterator
 
 from kvstore.base.health import Ailment, Severity, Vitals, severity_of

@@ -9,8 +9,6 @@ Invariant: at most OPEN_MAX transactions are open, since each keeps LMDB from re
 Invariant: a slow reader loses its backup before the pages that it holds use up the disk (`protect_disk`).
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator, Iterator, Sequence
 from contextlib import asynccontextmanager, contextmanager

@@ -3,8 +3,6 @@
 Invariant: records, history, timers and leases all come from the same LMDB transaction.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from heapq import merge
 from itertools import chain, count

@@ -9,8 +9,6 @@ Invariant: every wait ends. Bytes that a destination does not acknowledge stop c
 Invariant: a leader applies without waiting, since it has admitted those writes, and some are renewals.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
 

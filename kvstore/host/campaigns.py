@@ -17,8 +17,6 @@ Invariant: campaigns wait in two FIFO queues. Each group has one preferred candi
            fast, so a group's replicas rarely compete.
 """
 
-from __future__ import annotations
-
 import heapq
 import random
 from collections.abc import Mapping

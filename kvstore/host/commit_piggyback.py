@@ -8,8 +8,6 @@ Invariant: a follower is sent the commit index within DELAY_SECONDS of its group
            follow, appends carry the index. The driver calls `broadcast` every PERIOD_SECONDS while any is pending.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 from kvstore.replica.replica import Replica

@@ -16,8 +16,6 @@ Invariant: any code that changes a replica marks it dirty, so the set of awake g
 Invariant: the campaign limiter bounds campaigns started by crash detection as well as by timeouts.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Mapping
 from functools import partial
 

@@ -1,7 +1,5 @@
 """Names a shard's damaged records for its operator, who heals a key by writing it."""
 
-from __future__ import annotations
-
 from kvstore.base.damage import DETAIL_CHARACTERS_MAX
 from kvstore.base.limits import KEYSPACE_PREFIX_BYTES
 from kvstore.state.lease_records import lease_id

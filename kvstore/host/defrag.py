@@ -9,8 +9,6 @@ Invariant: nodes that share a shard and reach each other take turns. A node is b
            that ask at once, at least one gives way.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections.abc import Awaitable, Callable, Iterator, Sequence

@@ -7,8 +7,6 @@ Invariant: `after` runs its callback exactly once: when the current guarded call
            streams use it to send the replies of one call as one message.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 from types import TracebackType

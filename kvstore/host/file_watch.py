@@ -8,8 +8,6 @@ It also releases the readers that other processes have left behind. LMDB would n
 such a reader could see.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 

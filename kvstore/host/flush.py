@@ -10,8 +10,6 @@ Invariant: a log is compacted only up to a flushed index. Entries that a snapsho
            exceeds both the shard's size, history included, and SNAPSHOT_LOG_KEEP_BYTES.
 """
 
-from __future__ import annotations
-
 import logging
 from bisect import bisect_left
 from collections.abc import Mapping

@@ -13,8 +13,6 @@ Invariant: only being in step ends the count, so neither a new term nor a restar
 Called by: admin/observation (look), admin/status.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 

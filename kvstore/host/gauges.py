@@ -1,7 +1,5 @@
 """Gauges over the Raft groups of a node. A scrape takes about 1 ms per 1,000 replicas and does no I/O."""
 
-from __future__ import annotations
-
 from kvstore.base.health import Ailment
 from kvstore.base.metrics import Metrics
 from kvstore.host.driver import HostDriver

@@ -7,8 +7,6 @@ Invariant: there are at most JOBS_MAX jobs, and they hash as the scheduler's bac
 Invariant: a replica is rebuilt only if it still has the state object and the descriptor that the named check hashed.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import logging

@@ -6,8 +6,6 @@ Invariant: a peer counts as unreachable only while another peer hears it, so a d
            A node that hears nobody says so, but gets no probation for it: all the others may be down.
 """
 
-from __future__ import annotations
-
 import logging
 import math
 from collections import Counter

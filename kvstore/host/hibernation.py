@@ -17,8 +17,6 @@ Invariant: a replica outside `awake` needs no ticks. It is a hibernating followe
 Invariant: a tick starts a bounded number of hibernations and queued wake-ups.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from dataclasses import dataclass
 

@@ -8,8 +8,6 @@ Invariant: an increment has every change of its range, or is refused. It stays w
            the range.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator, Sequence
 
 from kvstore.backup.frames import Attributes, LeaseGrant

@@ -8,8 +8,6 @@ Invariant: a group is purged only on proof that it belongs to a deleted keyspace
            target, or such a tombstone on another node.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 
 from kvstore.base.errors import DamagedRecord

@@ -3,8 +3,6 @@
 Every replica keeps a timer in memory for each lease. Followers cannot refuse them, so the pool can be overdrawn.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Mapping
 

@@ -7,8 +7,6 @@ Invariant: the log and state stores do not commit atomically together. If a cras
            the flushed state ahead of the log, the log is reset to the state's position.
 """
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Callable, Collection, Iterable
 
@@ -400,5 +398,5 @@ def _holds(log: GroupLog, image: ShardImage) -> bool:
     """Whether the log continues from the flushed state."""
     try:
         return log.term(image.applied_index) == image.applied_term
-    except (LogCompacted, LogUnavailable):
+    except LogCompacted, LogUnavailable:
         return False

@@ -15,8 +15,6 @@ Invariant: a peer that was overdue, but returned within the election timeout, is
            early election, not a series.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable
 from dataclasses import dataclass

@@ -19,8 +19,6 @@ Invariant: the target's flushed state is not removed until its merges are flushe
 Invariant: live ranges never overlap: the source is removed in the same step that extends the target.
 """
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass

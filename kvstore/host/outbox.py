@@ -1,7 +1,5 @@
 """Outgoing Raft messages, batched by destination node."""
 
-from __future__ import annotations
-
 from kvstore.replica.replica import Replica
 from kvstore.transport.protocol import GroupMessage
 from raft import Message

@@ -12,8 +12,6 @@ Invariant: a write is held only behind proposals made before it arrived, so for 
 Invariant: while `held` is not empty, the driver keeps a timer for `next_due`.
 """
 
-from __future__ import annotations
-
 from msgspec import Struct
 
 from kvstore.base.limits import KIB

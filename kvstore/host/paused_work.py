@@ -4,8 +4,6 @@ Invariant: a group waits at most once in each class of work. A step finds the gr
            replica that was removed meanwhile gets none.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from functools import partial
 

@@ -6,8 +6,6 @@ Invariant: `nodes` includes every node in a local descriptor, learners too, and 
            removed replica must learn of its removal, and its vote may still be needed (`core.removal_linger_ms`).
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Collection
 from typing import Protocol

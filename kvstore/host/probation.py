@@ -6,8 +6,6 @@ peers count them, and the node adopts what most of them say (host/health).
 Invariant: a node that has lost its majority blames nobody, and a graceful stop is no drop-out.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection
 
 PROBATION_MS_MIN = 5_000  # after the first failure; doubles with each relapse

@@ -1,7 +1,5 @@
 """Finds the groups that occupy a key range on this node, in memory or on disk."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from kvstore.host.core import HostCore

@@ -9,8 +9,6 @@ Invariant: data is dropped only after the leader has read its own copy to the en
 Invariant: no replica is rebuilt while the files are suspect. Writing to damaged pages would spread the damage.
 """
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Callable, Collection
 from dataclasses import dataclass

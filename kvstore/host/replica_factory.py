@@ -1,7 +1,5 @@
 """Builds a Replica and its Raft core from a stored log. The caller adds it to the host."""
 
-from __future__ import annotations
-
 import zlib
 from collections.abc import Callable
 

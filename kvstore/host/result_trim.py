@@ -6,8 +6,6 @@ leader trims those of its shards that hold more than an equal part, oldest resul
 Invariant: a result is evicted only after KEPT_MS, so a client's own retries and a running commit still find theirs.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Collection, Mapping
 

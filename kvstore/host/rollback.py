@@ -9,8 +9,6 @@ Invariant: the marks are durable, in one transaction, before a leader learns of 
 Invariant: suspicion alone never suspends a group of one or two voters: it could not elect a leader to heal it.
 """
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Callable, Mapping
 from functools import partial

@@ -7,8 +7,6 @@ therefore remembers a long delay, and takes no leaders from a peer whose delay i
 Invariant: a pause of this process delays the vitals of at most two checks, which the median of WINDOW checks ignores.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Mapping
 from statistics import median_low

@@ -8,14 +8,11 @@ Invariant: a step's finding counts only if a second reading, with the replicas u
 Invariant: the files stay suspect until a pass that began after the suspicion has ended.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import suppress
 from functools import partial
-from typing import TypeVar
 
 from kvstore.base.limits import KIB
 from kvstore.host.damaged_names import DamagedNames
@@ -37,8 +34,6 @@ STEP_BYTES = 256 * KIB
 URGENT_RATE_FACTOR = 16  # while a rebuild waits for the pass, or records are not yet protected
 RETRY_SECONDS = 60.0  # after a pass that lacked resources, such as a file descriptor
 STALL_SECONDS = 30.0  # a writer that commits nothing for this long may be looping in LMDB
-
-T = TypeVar("T")
 
 
 class _Interrupted(Exception):
@@ -200,7 +195,7 @@ class Scrubber:
             await listed.wait()
         return result.end
 
-    async def _step(self, inspection: Inspection, work: Callable[[], T]) -> T:
+    async def _step[T](self, inspection: Inspection, work: Callable[[], T]) -> T:
         """Do the work off the loop, then pause for as long as the rate requires."""
         if self._repairs.files_suspect and not self._is_urgent:
             raise _Interrupted

@@ -17,8 +17,6 @@ Invariant: the parent's flushed state, which includes the children's ranges, is 
 Invariant: live ranges never overlap. This is asserted for every new child and installed snapshot.
 """
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass, field

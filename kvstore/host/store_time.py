@@ -1,7 +1,5 @@
 """How far the store's time is from the clocks, which it approaches only gradually (state/stamp.py)."""
 
-from __future__ import annotations
-
 from typing import NamedTuple
 
 from kvstore.base.ids import META_SHARD

@@ -8,8 +8,6 @@ Invariant: a tick costs nothing for a shard without due work, and a bounded amou
 Invariant: keyspaces take turns, so the number of one keyspace's busy shards does not delay another's expiry.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 from functools import partial
 from heapq import heappop, heappush

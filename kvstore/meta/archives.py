@@ -10,10 +10,8 @@ Invariant: a report never removes a keyspace that exists: one that is no longer 
 Invariant: a location's first archive is expected until it is forgotten. Young cuts in another do not hide its loss.
 """
 
-from __future__ import annotations
-
 from collections.abc import Container, Iterable, Mapping
-from typing import Annotated, TypeVar
+from typing import Annotated
 
 import msgspec
 from msgspec import Meta
@@ -37,7 +35,6 @@ AGE_LIMIT_SECONDS_MIN = 300  # outlasts a restart of the follower or of a node
 AGE_LIMIT_INTERVALS = 3
 RESOLUTION_MS = 1_000  # less progress than this is not worth a log entry
 
-T = TypeVar("T")
 Location = Annotated[str, Meta(pattern=r"^[ -~]+$(?!\n)", max_length=LOCATION_CHARS_MAX)]
 ClusterId = Annotated[str, Meta(min_length=1, max_length=64)]
 
@@ -116,7 +113,7 @@ def read_archives(meta: ShardState) -> dict[str, ArchiveRecord]:
     return {item.key.removeprefix(PREFIX).decode(): _decode(item.value) for item in items}
 
 
-def _read_list(meta: ShardState, key: bytes, kind: type[list[T]]) -> list[T]:
+def _read_list[T](meta: ShardState, key: bytes, kind: type[list[T]]) -> list[T]:
     found = meta.get(key)
     return [] if found is None else msgspec.msgpack.decode(found.value, type=kind)
 

@@ -12,8 +12,6 @@ Invariant: no list is created while a founder has had data before (`first_start`
 Invariant: a node enters a cluster only if it requires every protection that the nodes it has asked require.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import random

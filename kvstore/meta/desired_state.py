@@ -6,8 +6,6 @@ Keys in the system keyspace: `draining/NAME` (the node id), `settings/NAME` (JSO
 Invariant: an unreadable setting, such as one from a later version, is treated as unset and does not affect others.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field
 from typing import Any
 
@@ -75,7 +73,7 @@ def read_desired_state(state: ShardState) -> DesiredState:
                 factors[int(name.removeprefix(FACTOR_PREFIX))] = checked_setting(name, value)
             else:
                 thresholds = changed(thresholds, {name: value})
-        except (Invalid, ValueError, msgspec.DecodeError):
+        except Invalid, ValueError, msgspec.DecodeError:
             continue
         names.append(name)
     return DesiredState(draining, thresholds, factors, tuple(names), _automatic(names))

@@ -13,8 +13,6 @@ Invariant: a start is durable in the directory before FILE.NAME counts it, and a
 Invariant: FILE.NAME has a new id before its directory becomes a member's, so no crash makes the node refuse its own.
 """
 
-from __future__ import annotations
-
 import contextlib
 import hashlib
 import logging

@@ -6,8 +6,6 @@ Invariant: a missing name proves nothing until `certain` is set, because a resta
 Called by: router (which owns the instance), admin.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping, Set
 
 from kvstore.base.errors import DamagedRecord, KVError, NotFound, Unavailable

@@ -3,8 +3,6 @@
 Invariant: a mark is permanent, so one found in any copy of this cluster's policy is true, however old the copy.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 
 import msgspec

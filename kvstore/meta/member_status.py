@@ -6,8 +6,6 @@ Invariant: liveness comes from gossip and is only a hint.
 Called by: admin/membership.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Iterable
 from typing import Protocol

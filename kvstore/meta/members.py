@@ -4,8 +4,6 @@ Invariant: a name stays bound to its node id until that node is removed or repla
 Invariant: a removed node's id is recorded permanently and may never rejoin, because its disk may hold old votes.
 """
 
-from __future__ import annotations
-
 import msgspec
 
 from kvstore.base.limits import SCAN_BYTES_MAX, SCAN_KEYS_MAX

@@ -6,8 +6,6 @@ one damaged file must not cause that.
 Invariant: the version only rises, and a damaged file or another cluster's file is never used.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import hashlib

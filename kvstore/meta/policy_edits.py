@@ -4,8 +4,6 @@ Invariant: repeating a change has no further effect and raises no error, so a lo
 Invariant: a token hash belongs to at most one credential.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator, Mapping
 from typing import Any
 

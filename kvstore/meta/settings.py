@@ -3,8 +3,6 @@
 Invariant: `changed` validates every update; an unknown name or an out-of-range value raises Invalid.
 """
 
-from __future__ import annotations
-
 from typing import Annotated, Any
 
 import msgspec

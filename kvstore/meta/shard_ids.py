@@ -7,8 +7,6 @@ Invariant: an id is above every one in use. A restore from disk snapshots can le
 Called by: admin/shards and admin/keyspaces on the meta leader; recovery.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 
 from kvstore.base.ids import DEFAULT_SHARD

@@ -7,8 +7,6 @@ Invariant: every change names the turn that follows the stored one. So of two wr
 Invariant: the records hold times, not ages, so a lag keeps growing while the applier is silent.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 
 import msgspec

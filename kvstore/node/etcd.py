@@ -7,8 +7,6 @@ A cluster that is not active keeps no connection: etcd's clients spread their ca
 repeat a write that one of them refuses.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import logging

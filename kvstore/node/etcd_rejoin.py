@@ -3,8 +3,6 @@
 Invariant: everything that the etcd API reports from this node's memory, instead of asking the leader, is awaited here.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable
 

@@ -5,8 +5,6 @@ its record lacks them during an upgrade, and cannot change without a meta leader
 raises its gossip incarnation, so each incarnation is asked once.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable, Iterable
 

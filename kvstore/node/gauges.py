@@ -1,7 +1,5 @@
 """Gauges that belong to no single component."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import TYPE_CHECKING, Protocol
 

@@ -3,8 +3,6 @@
 Invariant: no guarantee depends on the file. Without it, the node scrubs at once and finds any damage again.
 """
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Callable, Iterable
 from pathlib import Path

@@ -3,8 +3,6 @@
 Invariant: a directory that has belonged to a member never founds a cluster or joins as if it were empty.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import random

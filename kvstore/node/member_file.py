@@ -7,8 +7,6 @@ Invariant: the intent to replace the former member is durable before any file mo
            A directory that was set aside is therefore never taken for an empty one.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import hashlib

@@ -6,8 +6,6 @@ mistaken rolling upgrade at its first node, while that can still go back to its 
 Invariant: it passes before the directory's format is raised, and before a new node joins.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 

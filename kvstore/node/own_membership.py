@@ -3,8 +3,6 @@
 Invariant: one write of the MEMBER file runs at a time, and it stores every change that was made before it began.
 """
 
-from __future__ import annotations
-
 import asyncio
 
 from kvstore.meta.replacement import Membership

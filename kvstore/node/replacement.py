@@ -12,8 +12,6 @@ abandoned history. It keeps running until the cluster can do without it, and nev
 Invariant: no file moves before step 1 succeeds, and none is deleted before step 4.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 

@@ -8,8 +8,6 @@ Invariant: a member starts without a protection that it has required only if an 
            removal takes effect even for members that were down.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from pathlib import Path

@@ -3,8 +3,6 @@
 Invariant: the stores are closed, and no file moves before the cluster has approved and the intent is durable.
 """
 
-from __future__ import annotations
-
 import logging
 import random
 from collections.abc import Callable
@@ -81,7 +79,7 @@ class SetAside:
         """Why the last run decided to set its files aside, or "" if it did not or they have moved."""
         try:
             own = self.store.load()
-        except (OSError, DamagedRecord):  # the start reports that
+        except OSError, DamagedRecord:  # the start reports that
             return ""
         return own.diverged if own is not None and own.replaces is None else ""
 

@@ -1,7 +1,5 @@
 """Connects a node's components: who hears of which event, and which modules serve requests across shards."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 from kvstore.admin.merges import MergeAdmin

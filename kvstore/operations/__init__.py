@@ -8,8 +8,6 @@ Invariant: tags and field order are wire and disk formats. New fields go at the 
 Invariant: `seq` is 0 inside a batch and when no session is used.
 """
 
-from __future__ import annotations
-
 from kvstore.operations.codec import array_length, decode_mutations, decode_reads, encode, gets_of
 from kvstore.operations.keys import (
     Batch,

@@ -4,8 +4,6 @@ Invariant: a batch's Gets see the state before its writes, so they move to the f
 Invariant: a fence is the first condition.
 """
 
-from __future__ import annotations
-
 from typing import NamedTuple
 
 from msgspec.structs import replace

@@ -8,8 +8,6 @@ Invariant: nothing here is trusted. Any caller can imitate these writes, so what
            admin/overdraft.py for a quota, and `DiskSpace.has_overdraft` for a disk.
 """
 
-from __future__ import annotations
-
 import re
 from typing import Literal, get_args
 

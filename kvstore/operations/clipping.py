@@ -5,10 +5,8 @@ All keys are user keys. An empty range end is the end of the keyspace.
 Invariant: a transaction's footprint includes its `first_key`, so its anchor always takes part in a commit.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
-from typing import NamedTuple, TypeVar
+from typing import NamedTuple
 
 from msgspec.structs import replace
 
@@ -17,7 +15,6 @@ from kvstore.operations import Condition, DeleteRange, RangeIs, Scan, Txn, TxnOp
 from kvstore.operations.traits import Access, footprint
 
 _RANGES = (Scan, DeleteRange, RangeIs)
-_Step = TypeVar("_Step", bound=Condition | TxnOperation)
 
 
 class Clipped(NamedTuple):
@@ -50,8 +47,8 @@ def clip(txn: Txn, start: bytes, end: bytes) -> Clipped:
     return Clipped(part, list(conditions), list(then), list(otherwise))
 
 
-def _clip_all(steps: Sequence[_Step], start: bytes, end: bytes) -> dict[int, _Step]:
-    kept: dict[int, _Step] = {}
+def _clip_all[Step: Condition | TxnOperation](steps: Sequence[Step], start: bytes, end: bytes) -> dict[int, Step]:
+    kept: dict[int, Step] = {}
     for index, step in enumerate(steps):
         if not clipped_accesses(footprint(step), start, end):
             continue

@@ -4,8 +4,6 @@ Invariant: for any input, `decode_mutations` and `decode_reads` return operation
            Invalid or TooLarge.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterable
 from typing import get_args

@@ -3,8 +3,6 @@
 Ranges are [start, end), and an empty end is unbounded. A single key is the range [key, key + b"\\0").
 """
 
-from __future__ import annotations
-
 from typing import Annotated, Any, Literal
 
 import msgspec

@@ -4,17 +4,12 @@ Invariant: selecting from the selections of consecutive parts of a range gives t
            whole range, provided that the parts kept their values when sorted by value.
 """
 
-from __future__ import annotations
-
 from operator import attrgetter
-from typing import TypeVar
 
 from msgspec.structs import replace
 
 from kvstore.operations.etcd import KeyValue, Range
 from kvstore.operations.keys import Item
-
-_Item = TypeVar("_Item", Item, KeyValue)
 
 
 def in_key_order(read: Range) -> bool:
@@ -22,7 +17,7 @@ def in_key_order(read: Range) -> bool:
     return read.sort == "key" and not read.descending and not any(read.filters or ())
 
 
-def select(read: Range, items: list[_Item]) -> tuple[list[_Item], bool]:
+def select[T: (Item, KeyValue)](read: Range, items: list[T]) -> tuple[list[T], bool]:
     """The selected items, and whether the limit left one out. Pass keys, or parts, in ascending key order."""
     if read.count_only:
         return [], False

@@ -3,8 +3,6 @@
 As in etcd, a range whose start is not below its end is empty, and compared numbers may be negative.
 """
 
-from __future__ import annotations
-
 from kvstore.base.errors import Invalid, TooLarge
 from kvstore.base.limits import ETCD_TXN_OPERATIONS_MAX, LONG_KEY_BYTES_MAX, Limits
 from kvstore.operations.etcd import (

@@ -8,8 +8,6 @@ Invariant: the remaining range holds no key of a child that was listed, and ever
 Invariant: at most one scan returns keys of a given folder, however many keys and shards the folder has.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 import msgspec

@@ -1,7 +1,5 @@
 """The operation that copies an etcd cluster into an etcd keyspace. state/etcd_import.py executes it."""
 
-from __future__ import annotations
-
 from typing import Annotated, Literal
 
 import msgspec

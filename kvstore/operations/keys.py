@@ -1,7 +1,5 @@
 """The operations on keys that callers send, and their results. kinds.py combines them with the other kinds."""
 
-from __future__ import annotations
-
 from typing import Annotated, Literal
 
 import msgspec

@@ -1,7 +1,5 @@
 """The operations that a frame may hold, and their results."""
 
-from __future__ import annotations
-
 from kvstore.operations.etcd import EtcdMutation, EtcdRead, EtcdResult
 from kvstore.operations.imports import Import, TimedImport
 from kvstore.operations.keys import (

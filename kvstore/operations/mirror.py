@@ -3,8 +3,6 @@
 state/mirror.py executes it. Only nodes send it, for an administrator's request to /v1/standby.
 """
 
-from __future__ import annotations
-
 from typing import Annotated
 
 import msgspec

@@ -7,8 +7,6 @@ ResolveTime and RangeHistory answer for the first keys of their range, up to the
 earlier reads have used up the frame's budget: send them again.
 """
 
-from __future__ import annotations
-
 from datetime import datetime
 from typing import NamedTuple
 

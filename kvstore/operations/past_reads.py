@@ -4,8 +4,6 @@ Invariant: a time is checked in every shard of the range before any data is retu
 Invariant: positions and marks name no shard, so they stay valid through splits and merges.
 """
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable
 from typing import Any, NamedTuple
 

@@ -7,8 +7,6 @@ A *cut* is a snapshot for a backup or an archive. While its pin lasts, every cha
 or of the list of leases (state/change_log.py). Its position therefore also fixes those. Its pin yields (state/pins.py).
 """
 
-from __future__ import annotations
-
 import re
 from typing import NamedTuple
 

@@ -8,8 +8,6 @@ Invariant: a turn takes all its keys at once and for a limited time, so a slow o
 Invariant: nothing overtakes the oldest waiter on its keys.
 """
 
-from __future__ import annotations
-
 import asyncio
 from bisect import insort
 from dataclasses import dataclass

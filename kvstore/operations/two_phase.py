@@ -5,8 +5,6 @@ shards, and finally Forget. Each is routed by its `key` and may be repeated. Onl
 is the caller's. All keys are user keys, and an empty range end is the end of the keyspace.
 """
 
-from __future__ import annotations
-
 from typing import Annotated, Final, Literal
 
 import msgspec

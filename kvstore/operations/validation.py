@@ -1,7 +1,5 @@
 """Checks decoded operations against the limits. Every function raises Invalid or TooLarge."""
 
-from __future__ import annotations
-
 from itertools import pairwise
 
 from kvstore.base.errors import Invalid, TooLarge

@@ -6,8 +6,6 @@ Invariant: all state here can be rebuilt from the member records and gossip.
 Invariant: a node connects only to nodes that share a Raft group with it (host/peer_set).
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections.abc import Callable

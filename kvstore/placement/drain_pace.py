@@ -4,8 +4,6 @@ Invariant: there is no estimate without progress, and blocked shards are exclude
 Called by: driver.
 """
 
-from __future__ import annotations
-
 from collections import deque
 
 WINDOW_SECONDS = 300.0  # sliding window, so that earlier stalls and bursts stop affecting the rate

@@ -10,8 +10,6 @@ Invariant: no task outlives `close`.
 Called by: service, once per round; admin/placement.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections.abc import Callable, Collection, Mapping, Sequence

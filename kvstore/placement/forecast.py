@@ -9,8 +9,6 @@ Invariant: the driver's view is only read, and the schedulers run once for each 
 Called by: admin/placement.
 """
 
-from __future__ import annotations
-
 import shlex
 from collections import Counter
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence

@@ -11,8 +11,6 @@ Invariant: an unconfirmed write is repeated.
 Called by: driver, service.
 """
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field

@@ -8,8 +8,6 @@ Invariant: only shards large enough to hold an oversized group are scanned, one 
 Called by: admin/status (GET /v1/shards), admin/placement (metrics), node (run).
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Mapping
 from dataclasses import dataclass

@@ -27,8 +27,6 @@ Invariant: a running replica is never reported if it leads, hibernates or had a 
 Called by: service (ReplicaCollector), driver (gone).
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping
 
 import msgspec

@@ -9,8 +9,6 @@ Invariant: reported load is a moving average over SMOOTHING_SECONDS, so a short 
 Called by: service, driver, admin/placement.
 """
 
-from __future__ import annotations
-
 import base64
 from collections.abc import Callable
 from dataclasses import dataclass

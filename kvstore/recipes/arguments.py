@@ -1,7 +1,5 @@
 """Validates names, values and timeouts."""
 
-from __future__ import annotations
-
 import math
 
 from kvstore.client import Invalid

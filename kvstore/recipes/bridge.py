@@ -3,21 +3,15 @@
 Invariant: a recipe's coroutines run on its client's event loop. Other threads only read attributes.
 """
 
-from __future__ import annotations
-
 import functools
 import os
 from abc import ABC, abstractmethod
 from collections.abc import Awaitable, Callable, Coroutine
 from contextlib import suppress
 from dataclasses import dataclass
-from typing import Any, Concatenate, Generic, ParamSpec, Self, TypeVar, cast, overload
+from typing import Any, Concatenate, Self, cast, overload
 
 from kvstore.client import Client, SyncClient, SyncTransaction, Transaction
-
-C = TypeVar("C", bound=Client | SyncClient)
-P = ParamSpec("P")
-T = TypeVar("T")
 
 
 @dataclass(frozen=True)
@@ -27,14 +21,14 @@ class _InCaller:
     call: Callable[[], object]
 
 
-async def finish_in(txn: Transaction | SyncTransaction, key: bytes | None, finish: Callable[[bytes | None], T]) -> T:
+async def finish_in[T](txn: Transaction | SyncTransaction, key: bytes | None, finish: Callable[[bytes | None], T]) -> T:
     """Read `key`, if any, in the transaction, and pass its value to `finish`. A bridged method must return this."""
     if isinstance(txn, SyncTransaction):
         return cast(T, _InCaller(lambda: finish(txn.get(key) if key else None)))
     return finish(await txn.get(key) if key else None)
 
 
-class Recipe(Generic[C]):
+class Recipe[C: Client | SyncClient]:
     def __init__(self, kv: C) -> None:
         if not isinstance(kv, Client | SyncClient):
             raise TypeError(f"expected a Client or SyncClient, not {type(kv).__name__}")
@@ -60,7 +54,7 @@ class Recipe(Generic[C]):
             self._opened_by = os.getpid()
         try:
             result = self._kv.run(work)
-        except (KeyboardInterrupt, SystemExit):
+        except KeyboardInterrupt, SystemExit:
             if opens and isinstance(self, Resource):  # the interrupt may have come too late to cancel the work
                 self._kv.run(self._close)
             raise
@@ -73,7 +67,7 @@ class Recipe(Generic[C]):
             raise TypeError(f"txn must come from this client's transact(), but its type is {type(txn).__name__}")
 
 
-class Resource(Recipe[C], ABC):
+class Resource[C: Client | SyncClient](Recipe[C], ABC):
     """A context manager. `_open` cleans up if it fails, and `_close` may be called at any time."""
 
     @abstractmethod
@@ -99,12 +93,12 @@ class Resource(Recipe[C], ABC):
         await self._close(self._asynchronous())
 
 
-async def _after(read: Awaitable[object], work: Callable[[], Awaitable[T]]) -> T:
+async def _after[T](read: Awaitable[object], work: Callable[[], Awaitable[T]]) -> T:
     await read
     return await work()
 
 
-class bridged(Generic[P, T]):
+class bridged[**P, T]:
     """Decorates `async def method(self, kv, ...)`. Callers omit `kv`, and await the result only with a Client."""
 
     opens = False
@@ -133,7 +127,7 @@ class bridged(Generic[P, T]):
         return call
 
 
-class bridged_open(bridged[P, T]):
+class bridged_open[**P, T](bridged[P, T]):
     """As `bridged`, for a method that opens a Resource. Ctrl-C closes the resource again."""
 
     opens = True

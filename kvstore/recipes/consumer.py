@@ -7,8 +7,6 @@ Invariant: a watch is active before the scan that finds nothing, so no wake-up i
 Invariant: a claim in flight is never cancelled. If its caller has left, it is undone once its outcome is known.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import math

@@ -5,8 +5,6 @@ Invariant: a slot claims a message only when it is free, and is free only when i
 Invariant: a message is acknowledged only if its handler returned without having seen that it was lost.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextvars
 import inspect
@@ -18,14 +16,14 @@ from contextlib import AsyncContextDecorator, ContextDecorator, suppress
 from dataclasses import dataclass
 from functools import partial
 from types import AsyncGeneratorType, GeneratorType
-from typing import Any, TypeVar
+from typing import Any
 
 from prometheus_client import CollectorRegistry
 
-from kvstore.client import Client
+from kvstore.client import Client, SyncClient
 from kvstore.recipes import no_room
 from kvstore.recipes.arguments import checked_count, checked_seconds
-from kvstore.recipes.bridge import C, Resource
+from kvstore.recipes.bridge import Resource
 from kvstore.recipes.consumer_metrics import ConsumerMetrics
 from kvstore.recipes.django_connections import RecycledConnections, repair_async_connections
 from kvstore.recipes.partition import ClaimLost, Message
@@ -36,7 +34,6 @@ CONCURRENCY_MAX = 10_000
 CLAIMS_MAX = 16  # in flight: each scans past the entries that the others chose
 CLEANUP_SECONDS = 5.0  # after the shutdown timeout, for cancelled handlers to end and their messages to return
 
-T = TypeVar("T")
 Handler = Callable[[Message], object]
 
 log = logging.getLogger("kvstore.recipes.queue")
@@ -56,7 +53,7 @@ class Source:
     undone: Callable[[], Awaitable[None]]  # waits until cancelled claims have returned their messages
 
 
-class ConsumerLoop(Resource[C]):
+class ConsumerLoop[C: Client | SyncClient](Resource[C]):
     """Handles messages in the background, inside `async with` (Client) or `with` (SyncClient). See `Queue.consume`."""
 
     def __init__(
@@ -285,7 +282,7 @@ class _Slots:
                 message.handling.overdue = message.deadline <= self._kv.time()
         message.handling.overdue = True
 
-    async def _persist(self, action: str, work: Callable[[], Awaitable[T]]) -> T:
+    async def _persist[T](self, action: str, work: Callable[[], Awaitable[T]]) -> T:
         return await self._retrier.until_done(f"{action} a message of queue {self._source.name!r}", work)
 
     def _warn(self, message: Message, event: str, error: BaseException | None = None) -> None:

@@ -1,7 +1,5 @@
 """The Prometheus metrics of consumer loops. All loops that are given one registry share them, labelled by queue."""
 
-from __future__ import annotations
-
 import threading
 from weakref import WeakKeyDictionary
 

@@ -3,8 +3,6 @@
 Otherwise a connection that the database has dropped stays with its thread, and fails all later work there.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import sys

@@ -1,12 +1,10 @@
 """Leader election: a lock whose holder others can look up and follow."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from dataclasses import dataclass
 
-from kvstore.client import Client, Event, Item
-from kvstore.recipes.bridge import C, bridged, bridged_open
+from kvstore.client import Client, Event, Item, SyncClient
+from kvstore.recipes.bridge import bridged, bridged_open
 from kvstore.recipes.lock import Contender
 from kvstore.recipes.ticket import queue_of
 from kvstore.recipes.view import View
@@ -21,7 +19,7 @@ class Leader:
     token: int
 
 
-class Election(Contender[C]):
+class Election[C: Client | SyncClient](Contender[C]):
     """Candidates lead in order of arrival. Entering campaigns, and leaving resigns."""
 
     _GROUP = b"/{election}/"

@@ -3,19 +3,17 @@
 Invariant: `key` and `token` come only from a ticket that was granted, since a waiter's key would pass a fence too.
 """
 
-from __future__ import annotations
-
 from typing import ClassVar
 
 from kvstore.client import Client, Lease, SyncClient, SyncLease, TooLarge
 from kvstore.recipes.arguments import checked_name, checked_timeout, encoded
-from kvstore.recipes.bridge import C, Resource, bridged, bridged_open
+from kvstore.recipes.bridge import Resource, bridged, bridged_open
 from kvstore.recipes.ticket import Ticket
 
 VALUE_BYTES_MAX = 1024  # waiters read each other's values
 
 
-class Contender(Resource[C]):
+class Contender[C: Client | SyncClient](Resource[C]):
     """What Lock and Election share. One object serves one task or thread at a time, and can be reused."""
 
     _GROUP: ClassVar[bytes]  # ends a key group, unless the name already has one
@@ -103,7 +101,7 @@ class Contender(Resource[C]):
                 self._ticket = None
 
 
-class Lock(Contender[C]):
+class Lock[C: Client | SyncClient](Contender[C]):
     """A lock that waiters acquire in order of arrival. It is not reentrant.
 
     A holder can lose it at any time, so pass it as `fence=` to the writes that it protects.

@@ -3,8 +3,6 @@
 Invariant: the callback never sees part of a listing, or part of one revision's changes.
 """
 
-from __future__ import annotations
-
 import asyncio
 import math
 from collections.abc import Callable
@@ -35,7 +33,7 @@ async def follow(
             async with kv.watch(key, prefix=prefix, initial=True, progress=True, timeout=timeout) as events:
                 timeout = math.inf
                 return await _apply(events, until)
-        except (Compacted, InvalidResumeToken):
+        except Compacted, InvalidResumeToken:
             await asyncio.sleep(RELIST_SECONDS)
 
 

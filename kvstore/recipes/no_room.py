@@ -5,8 +5,6 @@ into dead letters and failed runs, which frees nothing. So the work waits for ro
 bounds how often its other effects are repeated.
 """
 
-from __future__ import annotations
-
 from kvstore.client import Client, DiskFull
 
 WAIT_SECONDS = 10.0

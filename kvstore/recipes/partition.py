@@ -10,8 +10,6 @@ Invariant: a message has a body and exactly one due or dead key, so no crash can
 Invariant: a claim key exists exactly while the due key's State names it, and is never created twice.
 """
 
-from __future__ import annotations
-
 import math
 import re
 from collections.abc import Container
@@ -97,7 +95,7 @@ class Entry:
 def state_of(record: Item | Event) -> State:
     try:
         return msgspec.json.decode(record.value or b"", type=State)
-    except (msgspec.DecodeError, UnicodeError, RecursionError):
+    except msgspec.DecodeError, UnicodeError, RecursionError:
         raise foreign_key(record.key) from None
 
 

@@ -4,8 +4,6 @@ Invariant: the number of partitions is stored before the first message, so every
 Invariant: clocks decide only when a message is delivered. The claim key alone decides who may settle it.
 """
 
-from __future__ import annotations
-
 import copy
 import hashlib
 from collections.abc import Callable
@@ -24,13 +22,14 @@ from kvstore.client import (
     Invalid,
     Item,
     Put,
+    SyncClient,
     SyncTransaction,
     TimedPut,
     TooLarge,
     Transaction,
 )
 from kvstore.recipes.arguments import checked_count, checked_name, checked_seconds, checked_timeout, encoded
-from kvstore.recipes.bridge import C, Recipe, bridged, finish_in
+from kvstore.recipes.bridge import Recipe, bridged, finish_in
 from kvstore.recipes.consumer import Consumer
 from kvstore.recipes.consumer_loop import ConsumerLoop, Handler, Source
 from kvstore.recipes.partition import (
@@ -69,7 +68,7 @@ class DeadLetter:
     error: str
 
 
-class Queue(Recipe[C]):
+class Queue[C: Client | SyncClient](Recipe[C]):
     """Share one object between the threads or tasks of a process. It needs no closing."""
 
     def __init__(

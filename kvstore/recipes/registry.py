@@ -3,16 +3,14 @@
 Invariant: an instance deregisters only by ending its lease, so it never removes a successor with the same name.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections.abc import Iterable
 from contextlib import AsyncExitStack
 
-from kvstore.client import Client, Event, Invalid, Item, KVError, Lease
+from kvstore.client import Client, Event, Invalid, Item, KVError, Lease, SyncClient
 from kvstore.recipes.arguments import checked_name, encoded
-from kvstore.recipes.bridge import C, Recipe, Resource, bridged
+from kvstore.recipes.bridge import Recipe, Resource, bridged
 from kvstore.recipes.mirror import follow
 from kvstore.recipes.tasks import first, spawn, stop, while_leased
 from kvstore.recipes.view import View
@@ -23,7 +21,7 @@ RETRY_SECONDS_MAX = 5.0
 log = logging.getLogger(__name__)
 
 
-class Registry(Recipe[C]):
+class Registry[C: Client | SyncClient](Recipe[C]):
     """The instances of one service. An instance that stops renewing its lease is removed after `ttl` seconds."""
 
     def __init__(self, kv: C, name: bytes | str, ttl: float = 10) -> None:
@@ -52,7 +50,7 @@ class Registry(Recipe[C]):
         return {name.decode(errors="backslashreplace"): value for name, value in pairs if b"/" not in name}
 
 
-class Registration(Resource[C]):
+class Registration[C: Client | SyncClient](Resource[C]):
     """Registers on entry, and again whenever the lease is lost or the key is deleted."""
 
     def __init__(self, kv: C, key: bytes, value: bytes, ttl: float) -> None:

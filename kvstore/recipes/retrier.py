@@ -1,17 +1,12 @@
 """Repeats the background requests of a consumer loop or a workflow worker."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import math
 from collections.abc import Awaitable, Callable
-from typing import TypeVar
 
 from kvstore.base.retries import doubling, retry
 from kvstore.client import Client, KVError
-
-T = TypeVar("T")
 
 RETRY_SECONDS_MIN = 0.1
 RETRY_SECONDS_MAX = 3.0
@@ -37,7 +32,7 @@ class Retrier:
             self._reported[action] = now
             self._log.warning("cannot %s: %s", action, error, exc_info=None if isinstance(error, KVError) else error)
 
-    async def until_done(self, action: str, work: Callable[[], Awaitable[T]]) -> T:
+    async def until_done[T](self, action: str, work: Callable[[], Awaitable[T]]) -> T:
         """Even a refusal is retried: an operator can restore a grant or raise a quota."""
 
         def pause(error: Exception, failures: int) -> float:

@@ -1,24 +1,20 @@
 """Background tasks of the recipes."""
 
-from __future__ import annotations
-
 import asyncio
 import decimal
 import signal
 import threading
 import traceback
 from collections.abc import Coroutine
-from typing import Any, TypeVar
+from typing import Any
 
 from kvstore.client import Lease
-
-T = TypeVar("T")
 
 _running: set[asyncio.Task[Any]] = set()  # a loop holds its tasks only weakly
 _TO_THREAD = asyncio.to_thread.__code__
 
 
-def spawn(work: Coroutine[Any, Any, T]) -> asyncio.Task[T]:
+def spawn[T](work: Coroutine[Any, Any, T]) -> asyncio.Task[T]:
     """Start a task whose error matters only to those who ask for its result."""
     task = asyncio.create_task(work)
     _running.add(task)
@@ -44,7 +40,7 @@ async def stop(*tasks: asyncio.Task[Any]) -> None:
     await asyncio.wait(tasks)
 
 
-async def while_leased(lease: Lease, work: Coroutine[Any, Any, T]) -> T | None:
+async def while_leased[T](lease: Lease, work: Coroutine[Any, Any, T]) -> T | None:
     """Return the result of `work`, or cancel it and return None when the lease is lost."""
     task, lost = spawn(work), spawn(lease.wait_lost())
     try:

@@ -8,13 +8,10 @@ Invariant: a ticket is granted only by a state of the queue that contains its ke
 Invariant: a key is written once, and deleted only when that write can no longer be applied. Otherwise its lease ends.
 """
 
-from __future__ import annotations
-
 import asyncio
 import math
 from collections.abc import Iterable
 from contextlib import AsyncExitStack, suppress
-from typing import TypeVar
 from weakref import WeakKeyDictionary
 
 from kvstore.client import (
@@ -40,7 +37,6 @@ RETRY_SECONDS = 0.5
 SUFFIX_BYTES = 29  # a lease id and a counter
 PAGE_TICKETS = 100  # fewer than this always fit in one page of a listing
 
-R = TypeVar("R", bound=Item | Event)
 
 _issued: WeakKeyDictionary[Lease, int] = WeakKeyDictionary()
 
@@ -57,7 +53,7 @@ class LockLost(Conflict):
     """A waiter lost its place in the queue, because its lease ended or its key was deleted."""
 
 
-def queue_of(prefix: bytes, records: Iterable[R]) -> list[R]:
+def queue_of[R: Item | Event](prefix: bytes, records: Iterable[R]) -> list[R]:
     """The tickets, oldest first. Longer keys belong to a queue whose name starts with this prefix."""
     size = len(prefix) + SUFFIX_BYTES
     return sorted((one for one in records if len(one.key) == size), key=lambda one: one.create_revision)

@@ -1,19 +1,17 @@
 """A value that is computed from the keys of a prefix and kept current in the background."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Iterable
-from typing import Generic, Self
+from typing import Self
 
-from kvstore.client import Client, Event
+from kvstore.client import Client, Event, SyncClient
 from kvstore.recipes.arguments import checked_timeout
-from kvstore.recipes.bridge import C, Resource, T, bridged
+from kvstore.recipes.bridge import Resource, bridged
 from kvstore.recipes.mirror import Records, follow
 from kvstore.recipes.tasks import spawn, stop
 
 
-class View(Resource[C], Generic[C, T]):
+class View[C: Client | SyncClient, T](Resource[C]):
     """Enter it, then read `current` or iterate.
 
     Iteration yields the current value and then each new one. A slow reader skips to the latest.

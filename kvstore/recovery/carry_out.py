@@ -11,8 +11,6 @@ Invariant: a shard's repairs are appended once, in the same write as the rise of
 Invariant: no shard or keyspace id that a survivor has seen is reused, even if the kept meta replica is stale.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Sequence
 

@@ -1,7 +1,5 @@
 """What a recovery broke, and the report that keeps this in each survivor's data directory."""
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Iterable, Sequence
 from datetime import UTC, datetime

@@ -8,8 +8,6 @@ Invariant: without room for a copy, the directory itself is opened, but only if 
            as it would when the node starts.
 """
 
-from __future__ import annotations
-
 import contextlib
 import dataclasses
 import os

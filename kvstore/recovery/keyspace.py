@@ -1,7 +1,5 @@
 """One keyspace as the plan leaves it, and the repairs and findings that accumulate for it."""
 
-from __future__ import annotations
-
 from bisect import bisect_right
 from collections.abc import Iterable
 from dataclasses import dataclass, field

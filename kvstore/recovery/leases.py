@@ -6,8 +6,6 @@ logs can be extended. Run this after transactions.py, which decides the attachme
 Invariant: a key is deleted only if its lease is over, or if a lost write had already replaced or deleted it.
 """
 
-from __future__ import annotations
-
 from hashlib import blake2b
 
 from kvstore.base.limits import SESSION_BYTES, STAMP_AHEAD_MS_MAX, TTL_MS_MAX

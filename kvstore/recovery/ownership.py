@@ -3,8 +3,6 @@
 Invariant: only files that became root's meanwhile change their owner, and no link is followed to reach them.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 import stat

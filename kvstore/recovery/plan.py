@@ -9,8 +9,6 @@ Invariant: a plan covers every other keyspace, including the system keyspace, wi
 Invariant: the plan depends only on the surveys and the new cluster id.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Sequence
 from enum import StrEnum
 

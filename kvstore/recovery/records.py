@@ -4,8 +4,6 @@ Invariant: surveys and plans hold no token hash. A lost credential is therefore 
 Invariant: the policy's version ends above every one that a node or shard has seen, since they ignore lower ones.
 """
 
-from __future__ import annotations
-
 import hashlib
 from collections.abc import Iterator, Mapping, Sequence
 

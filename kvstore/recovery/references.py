@@ -4,8 +4,6 @@ Invariant: whatever is left out for its size is declared, by `commits_after` and
 Invariant: no value is included.
 """
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Iterable, Iterator
 

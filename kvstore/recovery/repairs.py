@@ -1,7 +1,5 @@
 """Checks the references between the shards that a plan keeps, and collects the repairs and findings. Pure."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 

@@ -3,8 +3,6 @@
 Invariant: the store is unchanged afterwards. The writes stay in its memtable, and are undone.
 """
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Iterator, Mapping
 

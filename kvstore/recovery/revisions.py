@@ -4,8 +4,6 @@ Invariant: the kept log replays with its original revisions, since its compare-a
            revision therefore rises in a final entry, or in the image if the shard is frozen and ignores writes.
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import Iterator
 from zlib import crc32

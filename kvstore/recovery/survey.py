@@ -3,8 +3,6 @@
 Invariant: a replica is `usable` only if all of its flushed state, and the log after it, was read without an error.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import os
@@ -106,7 +104,7 @@ def require_data_directory(path: Path) -> os.stat_result:
 
     try:
         return (path / directory.FORMAT).stat()
-    except (FileNotFoundError, NotADirectoryError):
+    except FileNotFoundError, NotADirectoryError:
         raise NotUsable(f"{path} is not a kvstore data directory") from None
     except OSError as error:
         raise NotUsable(f"{path} cannot be inspected: {error}") from None

@@ -7,8 +7,6 @@ Invariant: a transaction that ends up applied in one shard and missing in anothe
            that lacks it has a `range` finding. This assumes that the shards' clocks were within SKEW_MS.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field
 
 from kvstore.base.key_ranges import overlap

@@ -3,8 +3,6 @@
 Invariant: it reads what a Raft snapshot of the replica would hold, because the kept replica has to send one.
 """
 
-from __future__ import annotations
-
 from contextlib import closing
 from itertools import count
 

@@ -3,8 +3,6 @@
 Invariant: a failed report never stops the follower.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import os

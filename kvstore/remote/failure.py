@@ -7,8 +7,6 @@ Invariant: after exit code 1, a single change was not applied. A command of many
 Invariant: exit code 5 is given exactly when an operation that changes data may have taken effect without an answer.
 """
 
-from __future__ import annotations
-
 from typing import Any
 
 from kvstore.base.errors import Code, KVError, error_type

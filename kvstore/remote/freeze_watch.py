@@ -7,8 +7,6 @@ Invariant: a request is ended only if its node fails a probe that another node a
            neither a slow link nor a slow cluster ends any.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 from contextlib import asynccontextmanager

@@ -1,19 +1,14 @@
 """Lets a restore or a rewind wait for a keyspace that is overloaded or at its rate limit."""
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable
-from typing import TypeVar
 
 from kvstore.base.errors import Overloaded
 from kvstore.base.retries import retry
 
 PATIENCE_SECONDS = 60.0  # how long to wait while the store refuses every request as overloaded
 
-T = TypeVar("T")
 
-
-def patiently(call: Callable[[], Awaitable[T]]) -> Awaitable[T]:
+def patiently[T](call: Callable[[], Awaitable[T]]) -> Awaitable[T]:
     """Repeat a call that was refused without effect. The client gives up once the delay exceeds its timeout."""
     return retry(
         call,

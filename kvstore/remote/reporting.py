@@ -1,7 +1,5 @@
 """How long work reaches its operator: messages go to a logger, and progress to an object that the caller supplies."""
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Callable
 from contextlib import AbstractContextManager

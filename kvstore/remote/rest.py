@@ -7,14 +7,12 @@ Invariant: a report waits for a slow node, but not for a frozen one (`Report`).
 Invariant: every HTTP session of kvctl comes from `Rest.session`, and every URL of a discovered node from `Rest.url`.
 """
 
-from __future__ import annotations
-
 import asyncio
 import re
 from collections.abc import AsyncGenerator, Sequence
 from contextlib import aclosing
 from types import TracebackType
-from typing import Any, Self, TypeVar, overload
+from typing import Any, Self, overload
 
 import aiohttp
 import msgspec
@@ -29,8 +27,6 @@ from kvstore.remote import failure
 from kvstore.remote.failure import CommandFailed
 from kvstore.remote.freeze_watch import FOR_REPORTS, PROBE_SECONDS, FreezeWatch
 from kvstore.remote.reporting import warn
-
-T = TypeVar("T")
 
 CONNECT_SECONDS = 2.0  # a dead endpoint must not use up the whole timeout
 HEAD_START_SECONDS = 0.25  # of each endpoint, before a report asks the next as well
@@ -114,7 +110,7 @@ class Rest:
             try:
                 async with session.get(f"{node}/healthz"):
                     return True
-            except (aiohttp.ClientError, TimeoutError, OSError, CommandFailed):
+            except aiohttp.ClientError, TimeoutError, OSError, CommandFailed:
                 return False
 
         # Its own session, because waiting requests may hold all the connections of another.
@@ -145,7 +141,7 @@ class Rest:
     def try_last(self, endpoint: str) -> None:
         self.endpoints = tuple(sorted(self.endpoints, key=lambda one: one == endpoint))
 
-    async def get(self, path: str, kind: type[T]) -> T:
+    async def get[T](self, path: str, kind: type[T]) -> T:
         """From the first endpoint that answers. Raises CommandFailed."""
         problem: CommandFailed | None = None
         errors: list[BaseException] = []
@@ -161,12 +157,12 @@ class Rest:
                     problem = outcome
         raise problem or self.unreachable(errors)
 
-    async def outcomes(self, path: str, kind: type[T]) -> AsyncGenerator[tuple[str, T | Failure], None]:
+    async def outcomes[T](self, path: str, kind: type[T]) -> AsyncGenerator[tuple[str, T | Failure]]:
         """Each endpoint with its answer, for as long as the caller wants more."""
         for endpoint in self.endpoints:
             yield endpoint, await self._outcome(endpoint, path, kind)
 
-    async def _outcome(self, endpoint: str, path: str, kind: type[T]) -> T | Failure:
+    async def _outcome[T](self, endpoint: str, path: str, kind: type[T]) -> T | Failure:
         try:
             return await self.get_from(endpoint, path, kind)
         except CommandFailed as failed:
@@ -175,7 +171,7 @@ class Rest:
             self.try_last(endpoint)
             return error
 
-    async def get_from(self, endpoint: str, path: str, kind: type[T]) -> T:
+    async def get_from[T](self, endpoint: str, path: str, kind: type[T]) -> T:
         """Raises CommandFailed for a refusal, NotReached when there is no answer."""
         assert self._session is not None, "use it as a context manager"
         try:
@@ -205,7 +201,9 @@ class Rest:
     @overload
     async def change(self, method: str, path: str, body: Any = None) -> Any: ...
     @overload
-    async def change(self, method: str, path: str, body: Any = None, *, kind: type[T], reading: bool = False) -> T: ...
+    async def change[T](
+        self, method: str, path: str, body: Any = None, *, kind: type[T], reading: bool = False
+    ) -> T: ...
     async def change(
         self, method: str, path: str, body: Any = None, *, kind: Any = object, reading: bool = False
     ) -> Any:
@@ -294,7 +292,7 @@ class Report(Rest):
         self._heard.add(str(request.url.origin()))
         return response
 
-    async def outcomes(self, path: str, kind: type[T]) -> AsyncGenerator[tuple[str, T | Failure], None]:
+    async def outcomes[T](self, path: str, kind: type[T]) -> AsyncGenerator[tuple[str, T | Failure]]:
         unasked, tasks = list(self.endpoints), Tasks()
         asked: dict[asyncio.Task[T | Failure], str] = {}
         try:
@@ -334,11 +332,11 @@ def is_unavailable(failed: CommandFailed) -> bool:
     return failed.code == "UNAVAILABLE" and failed.exit_code != failure.UNKNOWN
 
 
-async def read_answer(response: aiohttp.ClientResponse, kind: type[T], *, reading: bool) -> T:
+async def read_answer[T](response: aiohttp.ClientResponse, kind: type[T], *, reading: bool) -> T:
     data = await response.read()
     try:
         content = msgspec.json.decode(data) if data else None
-    except (ValueError, RecursionError):
+    except ValueError, RecursionError:
         if response.status < 400 and response.url.path.startswith("/v1/"):
             raise bad_response(f"{response.url} did not answer with JSON", reading=reading) from None
         content = None
@@ -347,7 +345,7 @@ async def read_answer(response: aiohttp.ClientResponse, kind: type[T], *, readin
     return document_of(content, kind, str(response.url), reading=reading)
 
 
-def document_of(content: object, kind: type[T], source: str, *, reading: bool = True) -> T:
+def document_of[T](content: object, kind: type[T], source: str, *, reading: bool = True) -> T:
     """Raises CommandFailed."""
     try:
         return documents.checked(content, kind)

@@ -1,7 +1,5 @@
 """Streams pieces from the nodes, for backups and archives."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncGenerator, Iterator
 from contextlib import aclosing, contextmanager
@@ -67,7 +65,7 @@ class ShardReader:
         await self._tasks.close()
         await self._session.close()
 
-    async def read(self, request: PieceRequest) -> AsyncGenerator[Frame, None]:
+    async def read(self, request: PieceRequest) -> AsyncGenerator[Frame]:
         """Tries each source until one begins to deliver. History counts as lost only if none of them has it."""
         route = await self._route(request)
         failure: KVError = Unavailable(f"shard {route.shard} has no source")
@@ -125,7 +123,7 @@ class ShardReader:
                     return route
         raise Unavailable(f"a shard of keyspace {keyspace.name} has no route")
 
-    async def _frames(self, endpoint: str, shard: int, request: PieceRequest) -> AsyncGenerator[Frame, None]:
+    async def _frames(self, endpoint: str, shard: int, request: PieceRequest) -> AsyncGenerator[Frame]:
         """Raises NotReached, BackupDamaged, or CommandFailed for a refusal."""
         arguments = {
             "start": quote_from_bytes(request.start, safe=""),

@@ -3,8 +3,6 @@
 Invariant: `END` sorts after every valid key, so unbounded ranges need no special case.
 """
 
-from __future__ import annotations
-
 from base64 import b64decode
 from bisect import bisect_right
 from collections.abc import Mapping, Sequence

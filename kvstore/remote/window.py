@@ -1,7 +1,5 @@
 """Keeps a bounded number of requests in flight."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Coroutine
 from typing import Any, Self

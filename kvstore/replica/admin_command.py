@@ -4,8 +4,6 @@ Invariant: a command is checked when staged and again when applied. The second c
            have changed in between.
 """
 
-from __future__ import annotations
-
 from kvstore.base.errors import Code
 from kvstore.operations import Failure
 from kvstore.replica.proposals import ProposedEntry

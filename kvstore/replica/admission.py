@@ -10,8 +10,6 @@ Invariant: shrinking the window never evicts an admitted request.
 Source: K. Nichols, V. Jacobson, "Controlling Queue Delay", ACM Queue 10(5), 2012.
 """
 
-from __future__ import annotations
-
 DELAY_MS = 250  # a twentieth of the default deadline
 INTERVAL_MS = 500
 WINDOW_MIN = 1_024  # this much is admitted however long it has to wait

@@ -14,8 +14,6 @@ Invariant: an entry that meets a damaged record stops the replica, unless it is 
 Invariant: an assertion that fails here stops only this replica. It would recur on every node at every restart.
 """
 
-from __future__ import annotations
-
 import logging
 
 from kvstore.base.clock import Clock

@@ -9,8 +9,6 @@ Invariant: only a leader's backlog counts towards the node's, so a shard without
 Invariant: a frame may overshoot a bound, so a maximal operation is admitted whenever a small one would be.
 """
 
-from __future__ import annotations
-
 import math
 
 from kvstore.base.limits import ENTRY_OPERATIONS_MAX, SMALL_BYTES, STAGED_BYTES_MAX

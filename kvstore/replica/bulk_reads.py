@@ -12,8 +12,6 @@ Invariant: frames take turns only while they hold less than HELD_BYTES_MAX of re
            or until its reply is full.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Callable, Sequence
 

@@ -15,8 +15,6 @@ Invariant: the result is correct while more than half of the known clocks are. A
            causes retries; the faster one could expire stored results.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterable
 from typing import NamedTuple
 

@@ -14,8 +14,6 @@ Invariant: only `after` decides a change. A replica that has stopped never serve
 Invariant: a diverged replica is never rebuilt. It may hold the only copy of acknowledged writes.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from enum import Enum, StrEnum, auto
 

@@ -8,8 +8,6 @@ What it loads or applies after an outage counts from when its log had it, if tha
 Invariant: a deadline is at least the timer's duration after a leader created its entry. The wall clock is never read.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 from kvstore.base.clock import Clock

@@ -6,8 +6,6 @@ Invariant: the replica keeps running until it can be rebuilt (host/repair). One 
            each at a different record, and one record could stop a shard that has no other replica.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import contextmanager
 

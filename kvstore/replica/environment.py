@@ -5,8 +5,6 @@ Invariant: the environment holds no replicas. A replica asks for the host's atte
 Invariant: it calls higher layers only through `RouteTable` and `Sweeper`. A host also runs without them.
 """
 
-from __future__ import annotations
-
 import random
 import time
 from collections import UserDict

@@ -7,8 +7,6 @@ Invariant: voting resumes only when a read index requested after the loss is dur
            of the request. By then the leader has discarded the old acknowledgements.
 """
 
-from __future__ import annotations
-
 import logging
 
 from kvstore.storage.protocol import ReplicaIdentity

@@ -8,8 +8,6 @@ Invariant: the memory is held until the write is answered. The front end then ch
 Invariant: a write whose results are small is never refused here.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from functools import partial
 

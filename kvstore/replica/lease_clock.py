@@ -12,8 +12,6 @@ Invariant: both only delay expiry. A hold ends HOLD_MS_MAX after a lease's deadl
 Invariant: an outage never moves a deadline earlier, nor further than one TTL beyond the outage's end.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 from typing import NamedTuple

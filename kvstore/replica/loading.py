@@ -3,8 +3,6 @@
 Invariant: loading changes no state, and no result depends on it. It may be abandoned after any step.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 from kvstore.base.shards import ShardDescriptor, keyspace_prefix

@@ -9,8 +9,6 @@ Invariant: the caller of a large delete gets its result or an unknown outcome, n
 Source: Rosenkrantz, Stearns, Lewis, "System Level Concurrency Control for Distributed Database Systems", 1978.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field

@@ -8,8 +8,6 @@ Invariant: an added replica's id is FOUNDERS_IDS_MAX plus the index of the entry
            without it predates its addition or follows its removal.
 """
 
-from __future__ import annotations
-
 import msgspec
 
 from kvstore.base.errors import DamagedRecord

@@ -8,8 +8,6 @@ Invariant: writes that follow PrepareMerge in a frozen shard's log are not execu
            writes can be refused definitely.
 """
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Callable
 

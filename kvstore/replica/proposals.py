@@ -15,8 +15,6 @@ Invariant: a write is refused definitely only if it was never proposed, another 
            of a later term was applied first. Terms never decrease along a log, so it can then never commit.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Callable, Iterable
 

@@ -9,8 +9,6 @@ Invariant: the leader lease is checked after the value is read, because the proc
 Invariant: a shard frozen for a merge serves no reads: the target may already be accepting writes to its keys.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from functools import partial
 

@@ -10,8 +10,6 @@ Invariant: `operations` counts exactly the queued operations. If it leaked, admi
 Invariant: `fresh_at_ms` is the start of the newest served round. The applied state is at least that recent.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from dataclasses import dataclass
 

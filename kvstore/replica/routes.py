@@ -3,8 +3,6 @@
 Invariant: a route without a leader has term 0, so it never overrides a route that names one.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_left
 from collections.abc import Callable, Iterable
 

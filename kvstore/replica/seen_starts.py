@@ -6,8 +6,6 @@ older timer. These timelines are never loosened: they only forget, and then the 
 Invariant: a start time is from the moment of apply to 2 * JITTER_MS later.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_left
 from typing import NamedTuple
 

@@ -10,8 +10,6 @@ Invariant: timing is per entry or read round, never per operation, so the figure
 Invariant: at most LINES_MAX lines are logged per second. The next line reports how many were suppressed.
 """
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Iterable
 

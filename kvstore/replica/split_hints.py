@@ -7,8 +7,6 @@ Invariant: an operation's chance of being sampled does not depend on the size of
 Invariant: at most KEYS keys are kept, and none for an idle shard.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Iterable, Sequence
 from itertools import chain

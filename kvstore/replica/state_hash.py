@@ -6,8 +6,6 @@ Invariant: the hash depends only on the applied log, not on flushes, restarts, s
 Invariant: any change to the hashed bytes needs a new SCHEME. Otherwise a rolling upgrade would rebuild sound replicas.
 """
 
-from __future__ import annotations
-
 import hashlib
 import struct
 from itertools import islice

@@ -11,8 +11,6 @@ Invariant: counts serve only to size partitions and for reports. No timer is mis
 Invariant: a heap's first item is live, and a partition takes at most about twice the memory of its live timers.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_left, bisect_right
 from collections.abc import Callable, Iterable, Iterator
 from heapq import heapify, heappop, heappush

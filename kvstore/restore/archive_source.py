@@ -4,8 +4,6 @@ Invariant: a keyspace's origin depends only on its cut, so a rerun recognizes it
 Invariant: the chain and the increments of at most one keyspace are in memory or in temporary files.
 """
 
-from __future__ import annotations
-
 import hashlib
 import time
 from collections.abc import Iterator

@@ -3,8 +3,6 @@
 Invariant: a restore that brings back less than the archive held fails, and names what is missing.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Iterator
 from contextlib import contextmanager
@@ -109,7 +107,7 @@ def selects(archive: ArchiveView, time_ms: int, chosen: list[Chosen]) -> bool:
     """Whether the time selects these cuts. It does not if one keyspace's cuts end before it."""
     try:
         return all(archive.locate(one.cut.keyspace.name, time_ms) == (one.series, one.cut.number) for one in chosen)
-    except (NotRestorable, BackupDamaged):
+    except NotRestorable, BackupDamaged:
         return False
 
 

@@ -1,7 +1,5 @@
 """Reports how the keyspaces of a restore differ from its source after they were written."""
 
-from __future__ import annotations
-
 from collections import Counter
 from contextlib import aclosing
 

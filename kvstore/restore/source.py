@@ -3,8 +3,6 @@
 Invariant: a source is returned only after everything that it will supply has been verified.
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import Iterator
 from dataclasses import dataclass, field

@@ -6,8 +6,6 @@ they already hold, and would keep the TTL of the earlier attempt.
 Invariant: only a key whose stored record is the cut's is changed.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Iterator
 from functools import partial

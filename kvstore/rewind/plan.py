@@ -6,8 +6,6 @@ Invariant: values are compared, never revisions. A rewound key therefore counts 
            may come from another keyspace of the same name.
 """
 
-from __future__ import annotations
-
 import re
 from collections import Counter
 from collections.abc import AsyncIterator, Iterator

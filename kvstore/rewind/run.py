@@ -5,8 +5,6 @@ Invariant: each key is one compare-and-set on the revision that was previewed. A
 Invariant: no key is deleted until every put has been tried, so a run that stops early has removed no key.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections import Counter
 from collections.abc import Callable

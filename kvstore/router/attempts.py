@@ -3,8 +3,6 @@
 Invariant: an attempt that may have taken effect is retried only if repeating it is harmless.
 """
 
-from __future__ import annotations
-
 from msgspec.structs import replace
 
 from kvstore.base.errors import CODES, Code, KVError, Locked, Retry, error_type

@@ -7,8 +7,6 @@ Invariant: ordinary frames leave room for urgent ones, and only finishing steps,
 Invariant: a wait ends early only if the frame can be repeated. Any other frame keeps its chance of a definite answer.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import math

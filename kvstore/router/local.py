@@ -1,7 +1,5 @@
 """Hands a decoded frame to a replica on this node."""
 
-from __future__ import annotations
-
 from kvstore import operations as ops
 from kvstore.base.errors import (
     Code,

@@ -6,8 +6,6 @@ Invariant: each operation gets exactly one result. It is HANDED_BACK only if thi
 Invariant: a finished write waits at most 2 * GATHER_SECONDS for the other shards of its frame.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 

@@ -6,8 +6,6 @@ Invariant: only a client's frame is sent on with `forward` still set, so a frame
 Invariant: a refusal made here is definite only if the frame never left this node.
 """
 
-from __future__ import annotations
-
 import asyncio
 
 import msgspec

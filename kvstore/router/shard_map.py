@@ -13,8 +13,6 @@ Invariant: `version` rises exactly when the visible table changes. It starts at 
 Invariant: at most WATCHERS_MAX callers wait for a change.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Collection, Iterable, Sequence
 from dataclasses import dataclass

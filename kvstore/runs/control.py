@@ -4,8 +4,6 @@ Invariant: each write is conditional on the record from which it was planned.
 Invariant: an unknown outcome reaches the caller, who may repeat the call with the same run id and signal id.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 
 from kvstore.base.errors import TooLarge, Unavailable

@@ -5,8 +5,6 @@ Invariant: a run counts as stuck only if it waits for nothing but runs that are 
 Invariant: the reads are not one snapshot. The caller acts on condition that none of the records has changed.
 """
 
-from __future__ import annotations
-
 import math
 from typing import NamedTuple
 

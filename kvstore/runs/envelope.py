@@ -7,8 +7,6 @@ A sealed payload is the output of the user's codec. Both forms begin with a byte
 Invariant: notes are stored beside the body (see `records` and `as_input`), which stays plain MessagePack.
 """
 
-from __future__ import annotations
-
 import itertools
 from collections.abc import Callable
 from contextlib import suppress

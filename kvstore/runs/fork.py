@@ -8,8 +8,6 @@ Invariant: the source is only read. The transaction that starts the fork require
 Invariant: a fork has a wake key. Without one, a worker takes a run that was never claimed to have no journal.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterator
 from typing import NamedTuple

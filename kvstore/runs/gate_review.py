@@ -6,8 +6,6 @@ Invariant: a start counts from its reservation until one period after a review s
            delayed, no period contains more claims than the limit allows.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping, Sequence
 from typing import NamedTuple
 

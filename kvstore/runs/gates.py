@@ -14,8 +14,6 @@ Invariant: no wake-up is lost. Whatever may let a waiter pass also writes a remi
 Invariant: runs write keys of their own, without conditions on the gate, so they never conflict with each other.
 """
 
-from __future__ import annotations
-
 import hashlib
 import re
 import zlib

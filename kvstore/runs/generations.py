@@ -8,8 +8,6 @@ Invariant: while the `leftovers` key exists, the journal, heartbeats, children's
 Invariant: `seen` changes only together with the record.
 """
 
-from __future__ import annotations
-
 import hashlib
 from collections.abc import Callable, Sequence
 

@@ -3,8 +3,6 @@
 Invariant: the body has the float. The digits are a note, which other hints ignore.
 """
 
-from __future__ import annotations
-
 import itertools
 import math
 from decimal import Decimal

@@ -32,8 +32,6 @@ workflows/workers/WORKER            WorkerInfo, attached to the worker's lease
 The keys of the limits of workflows are in gates.py, and those of schedules in schedules.py.
 """
 
-from __future__ import annotations
-
 import hashlib
 import re
 import zlib
@@ -81,7 +79,7 @@ def unescape(segment: bytes) -> str | None:
     try:
         text = unquote(segment.decode(), errors="strict")
         return text if escape(text) == segment else None
-    except (UnicodeError, Invalid):
+    except UnicodeError, Invalid:
         return None
 
 

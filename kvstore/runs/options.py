@@ -1,7 +1,5 @@
 """What the starter of a run can choose, besides its id and arguments."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Mapping
 from datetime import timedelta

@@ -1,7 +1,5 @@
 """Lists and describes runs, with bounded work per call. Foreign and damaged keys are skipped."""
 
-from __future__ import annotations
-
 import asyncio
 import base64
 from collections.abc import AsyncIterator, Callable, Iterable, Mapping
@@ -20,7 +18,7 @@ from kvstore.runs.gates import Gate
 from kvstore.runs.generations import leftover_test
 from kvstore.runs.keys import RunKeys, prefix_end
 from kvstore.runs.limits import LIST_RUNS_MAX
-from kvstore.runs.records import STATUSES, Entry, Message, Published, R, Run, StreamHead, WorkerInfo, try_decode
+from kvstore.runs.records import STATUSES, Entry, Message, Published, Record, Run, StreamHead, WorkerInfo, try_decode
 from kvstore.runs.rules import GUARD, INPUT
 from kvstore.runs.store import Store, find_readable, require, scan
 from kvstore.runs.tags import checked_tags
@@ -92,7 +90,7 @@ async def _leftovers(store: Store, keys: RunKeys) -> Callable[[bytes], bool] | N
     return leftover_test(keys, seen.value if seen else None) if marker else None
 
 
-async def _read(
+async def _read[R: Record](
     store: Store, prefix: bytes, kind: type[R], leftover: Callable[[bytes], bool] | None
 ) -> tuple[dict[bytes, R], bool]:
     """The records by key in order of creation, and whether these are all."""
@@ -233,7 +231,7 @@ def cursor_of(before: bytes) -> str:
 def parse_cursor(cursor: str) -> bytes:
     try:
         before = base64.urlsafe_b64decode(cursor + "==")[2:]
-    except (ValueError, TypeError):
+    except ValueError, TypeError:
         before = b""
     if not before or cursor_of(before) != cursor:
         raise Invalid("the cursor is malformed: pass the previous page's cursor unchanged")

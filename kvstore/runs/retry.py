@@ -5,8 +5,6 @@ Invariant: unless forced, a retry discards no completed step. Steps that complet
 Invariant: the entry that failed the run changes last, together with the record. An interrupted retry can be repeated.
 """
 
-from __future__ import annotations
-
 import math
 
 from msgspec.structs import replace

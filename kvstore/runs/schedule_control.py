@@ -5,8 +5,6 @@ Invariant: each write is conditional on the record from which it was planned, as
 Invariant: every call can be repeated after an unknown outcome.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Iterator
 from typing import Any, NamedTuple

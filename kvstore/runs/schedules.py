@@ -12,8 +12,6 @@ Invariant: a tick starts at most one run, because the run is created in the tran
 Invariant: `handled_at` never decreases, except once for each correction of the store's time: see `_corrected`.
 """
 
-from __future__ import annotations
-
 import zlib
 from typing import Literal, get_args
 

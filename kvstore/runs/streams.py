@@ -6,8 +6,6 @@ Invariant: a stored chunk never changes, and positions have no gaps. A position 
 Invariant: a run's last chunks commit no later than the record that stops it, and are deleted no earlier than it.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Sequence
 from typing import NamedTuple, Protocol
@@ -91,7 +89,7 @@ class Follower:
         while self.stopped is None:
             try:
                 events = await (self._read(source) if self._reading else self._follow())
-            except (Compacted, InvalidResumeToken):  # the reader was slow, or the keyspace was restored
+            except Compacted, InvalidResumeToken:  # the reader was slow, or the keyspace was restored
                 await self.close()
                 continue
             if events:

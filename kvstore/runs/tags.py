@@ -4,8 +4,6 @@ Invariant: a run's index keys are written with its record, and deleted with it. 
            readers compare the tags in the record.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping
 
 from kvstore.base.errors import Invalid

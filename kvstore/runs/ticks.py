@@ -5,8 +5,6 @@ Invariant: the last five fields alone choose the minutes, so a seconds field mak
 Invariant: a run's tick is part of its id.
 """
 
-from __future__ import annotations
-
 import hashlib
 import re
 from contextlib import suppress
@@ -28,7 +26,7 @@ class Schedule:
     def __init__(self, expression: str, timezone: str = "UTC") -> None:
         try:
             self._zone = UTC if timezone == "UTC" else ZoneInfo(timezone)
-        except (KeyError, ValueError, TypeError, OSError):
+        except KeyError, ValueError, TypeError, OSError:
             raise ValueError(f"unknown time zone {timezone!r}: use a name such as 'Europe/Paris'") from None
         if not isinstance(expression, str) or not expression.isascii():
             raise ValueError(f"invalid cron expression {expression!r}: expected text such as '0 9 * * MON'")

@@ -1,7 +1,5 @@
 """A run's place in a distributed trace: a W3C `traceparent`, then a space and the `tracestate`, if there is one."""
 
-from __future__ import annotations
-
 import re
 
 STATE_CHARACTERS_MAX = 512  # what the W3C recommendation asks every system to pass on

@@ -9,8 +9,6 @@ Invariant: no message is lost. `deliver` writes the message and the wake key, pr
     read no later than the inbox. If the owner dies instead, `release` makes the run pending.
 """
 
-from __future__ import annotations
-
 from typing import Any, NamedTuple
 
 from msgspec.structs import replace

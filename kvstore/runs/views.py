@@ -3,8 +3,6 @@
 Times are real times in Unix seconds, and payloads are decoded.
 """
 
-from __future__ import annotations
-
 import base64
 import math
 from collections.abc import Callable
@@ -175,7 +173,7 @@ def value_of(payload: bytes | None) -> Any:
         return ENCODED
     try:
         return None if payload is None else envelope.load(payload)
-    except (msgspec.DecodeError, ValueError, TypeError, OverflowError, RecursionError):
+    except msgspec.DecodeError, ValueError, TypeError, OverflowError, RecursionError:
         return UNREADABLE
 
 

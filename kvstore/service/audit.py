@@ -7,8 +7,6 @@ Invariant: no request waits for the file. A line that the file does not take goe
 Invariant: lines are numbered from the node's start, so a loss anywhere further on leaves a gap.
 """
 
-from __future__ import annotations
-
 import asyncio
 import errno
 import json

@@ -7,8 +7,6 @@ Invariant: without a policy only root tokens work; other credentials get a retry
            expired credential while the policy may be outdated: it may have been created or extended since.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 import msgspec

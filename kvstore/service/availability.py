@@ -3,8 +3,6 @@
 Invariant: nothing here returns a tenant's data, so health checks may use it without credentials.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 from typing import NamedTuple

@@ -5,8 +5,6 @@ Invariant: each principal has its own rate limit in each keyspace. Deletes beyon
 Invariant: a request that definitely deleted nothing leaves no line.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass

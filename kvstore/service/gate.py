@@ -6,8 +6,6 @@ Invariant: only peers send operations that are not in `traits.PUBLIC`. A node ne
            admits a frame before forwarding it.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from kvstore.base.errors import Forbidden, KeyspaceSuspended, NotActive
@@ -50,7 +48,7 @@ class Gate:
         if not forwarded:
             try:
                 self.tenants.admit(keyspace, operations, write=write)
-            except (KeyspaceSuspended, NotActive):  # an administrator can still back it up, which needs a snapshot
+            except KeyspaceSuspended, NotActive:  # an administrator can still back it up, which needs a snapshot
                 pins_only = all(isinstance(one, TakeSnapshot | RenewSnapshot) for one in operations)
                 if not pins_only or (self.authorizer is not None and not self.authorizer.may_back_up(caller, keyspace)):
                     raise

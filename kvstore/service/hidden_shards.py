@@ -8,8 +8,6 @@ Invariant: a frame is refused as a whole only if it is a read, or if none of its
 Invariant: no result has a bound that the caller may not see.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections import defaultdict
 from collections.abc import Callable, Sequence

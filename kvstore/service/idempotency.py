@@ -6,8 +6,6 @@ write that has the same key and another fingerprint.
 Invariant: the fingerprint of a request is the same in every release, because a retry may reach any node.
 """
 
-from __future__ import annotations
-
 from hashlib import blake2b
 
 from kvstore.operations import (

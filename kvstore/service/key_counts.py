@@ -3,8 +3,6 @@
 Invariant: counting is not charged to the tenant, and a keyspace of several parts is counted about 2% of the time.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from dataclasses import dataclass

@@ -11,8 +11,6 @@ Invariant: both keep the order of bounds. The shown ranges therefore tile the ke
 Invariant: a rounded bound does not depend on other shards, so clients can merge routes of different moments.
 """
 
-from __future__ import annotations
-
 import zlib
 from bisect import bisect_left
 from collections.abc import Iterable

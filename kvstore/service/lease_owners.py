@@ -4,8 +4,6 @@ Invariant: the owner that a caller supplies is replaced, unless the caller admin
 Invariant: a client's own ScopedOwner does not pass `set_owner`.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from kvstore.base.errors import TooLarge

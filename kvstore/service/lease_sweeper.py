@@ -11,8 +11,6 @@ Invariant: a keyspace may run only as many sweeps as remain free, and always one
            shard never holds up another keyspace.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections import Counter, deque

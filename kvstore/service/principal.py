@@ -1,7 +1,5 @@
 """A principal's role and grants, in a form that is cheap to check for every batch."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import get_args
 

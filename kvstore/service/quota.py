@@ -1,7 +1,5 @@
 """Decides which writes pass in a keyspace that is at its quota: deletes, and begun work within its overdraft."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Sequence
 

@@ -3,8 +3,6 @@
 These requests bypass the gate, so grants, quotas and suspension never refuse them. Callers check access first.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 
 import msgspec

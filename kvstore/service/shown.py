@@ -3,8 +3,6 @@
 Free text, such as an operator's error, does not say which keyspace it quotes. Only the admin role sees it whole.
 """
 
-from __future__ import annotations
-
 from base64 import b64decode, b64encode
 from collections import defaultdict
 from collections.abc import Iterable, Iterator, Mapping, Sequence

@@ -5,8 +5,6 @@ Invariant: only admitted operations use up the rate limit or an overdraft.
 Invariant: renewals and the cuts of backups have buckets of their own, so no debt of other operations delays them.
 """
 
-from __future__ import annotations
-
 import math
 from collections import defaultdict
 from collections.abc import Callable, Sequence

@@ -7,8 +7,6 @@ Invariant: only the applier that the cluster names changes it. Another waits unt
 Invariant: one that has just started replaces an applier at once, as its own predecessor, but never a promotion.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import secrets

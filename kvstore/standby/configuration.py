@@ -3,11 +3,8 @@
 Invariant: a credential that the archive lacks is revoked, unless the standby had it before it first saw the archive.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping, Sequence
 from functools import partial
-from typing import TypeVar
 
 import msgspec
 
@@ -20,8 +17,6 @@ from kvstore.restore.scope import SAME_OFFSET_MS, placement_settings, restore_se
 from kvstore.standby.ledger import Ledger, patiently
 
 ENTRIES_AT_ONCE = 20  # even with the largest grants, they fit in one request
-
-T = TypeVar("T")
 
 
 async def read_policy(ledger: Ledger) -> PolicyDocument:
@@ -64,5 +59,5 @@ async def mirror_settings(
         await patiently(partial(ledger.rest.change, "POST", f"/v1/time/correct?offset_ms={offset_ms}"))
 
 
-def _chunks(entries: Sequence[T]) -> Iterator[tuple[T, ...]]:
+def _chunks[T](entries: Sequence[T]) -> Iterator[tuple[T, ...]]:
     return (tuple(entries[first : first + ENTRIES_AT_ONCE]) for first in range(0, len(entries), ENTRIES_AT_ONCE))

@@ -4,8 +4,6 @@ Invariant: a demotion stores its last cuts only after every shard has refused wr
 Invariant: a cluster that may hold writes which the archive lacks is overwritten only after an operator's command.
 """
 
-from __future__ import annotations
-
 import logging
 from contextlib import suppress
 from functools import partial

@@ -9,8 +9,6 @@ Invariant: without `force`, the owner is demoted or silent, and the cluster lack
 Invariant: no client is admitted before every shard's revision is above any that another site can have issued.
 """
 
-from __future__ import annotations
-
 import asyncio
 import random
 from contextlib import suppress

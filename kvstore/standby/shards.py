@@ -3,8 +3,6 @@
 Invariant: a range counts as done only when the shards' own answers have covered it, whatever the routes say.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_left
 from collections.abc import Iterator, Mapping, Sequence
 from functools import partial

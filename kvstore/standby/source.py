@@ -5,8 +5,6 @@ Invariant: increments are used only if they link to the very cut that the keyspa
 Invariant: a standby never goes back to an earlier cut of a series, as an older copy of the archive would offer.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from typing import NamedTuple

@@ -11,8 +11,6 @@ Invariant: entries are atomic. A storage error rolls the shard back to the previ
 Invariant: all writes are within the shard's range at that index, so replay cannot touch a neighbour's newer data.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterable, Mapping, Sequence
 from itertools import repeat

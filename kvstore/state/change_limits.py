@@ -4,8 +4,6 @@ Invariant: these numbers decide the results of apply, so they cannot change with
 Invariant: no refusal depends on a watch: only replicas that are observed collect changes without history.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from typing import Final
 

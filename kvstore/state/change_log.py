@@ -13,14 +13,11 @@ Invariant: changes that exceed a bound are never dropped silently: `complete` tu
            Under the rules of 0.4, apply refuses such changes instead (change_limits.py).
 """
 
-from __future__ import annotations
-
 import sys
 from bisect import bisect_left
 from collections.abc import Callable, Iterable
 from itertools import accumulate, groupby
 from operator import attrgetter, lt
-from typing import TypeVar
 
 import msgspec
 
@@ -40,7 +37,6 @@ INDEX, PART = 1, 2  # the `version` of these records; that of an ordinary block 
 
 assert BLOCK_BYTES <= REVISION_BYTES_MAX  # only a single revision is ever divided
 
-T = TypeVar("T")
 _KEY, _REVISION = attrgetter("key"), attrgetter("revision")
 
 
@@ -243,7 +239,7 @@ def decode_pinned_block(data: bytes) -> list[PinnedChange]:
     return _decoded(_decode_pinned, data)
 
 
-def _decoded(decode: Callable[[bytes], T], data: bytes) -> T:
+def _decoded[T](decode: Callable[[bytes], T], data: bytes) -> T:
     try:
         return decode(data)
     except (msgspec.MsgspecError, UnicodeDecodeError) as error:

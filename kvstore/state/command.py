@@ -9,8 +9,6 @@ Invariant: without limits, `decode_payload` and `DecodedWrite.decode` accept any
 Invariant: unknown fields are rejected: a replica that cannot understand an entry must stop rather than diverge.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 import msgspec

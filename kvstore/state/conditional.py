@@ -6,8 +6,6 @@ Invariant: every reason to refuse a transaction is found by the evaluation; `app
 Invariant: keys and bytes are counted here, not by the store, so results do not depend on what has been flushed.
 """
 
-from __future__ import annotations
-
 import operator
 from collections.abc import Iterator, Sequence
 from heapq import merge

@@ -3,8 +3,6 @@
 Invariant: a change is visible to the next call.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from typing import Protocol
 

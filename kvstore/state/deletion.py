@@ -3,8 +3,6 @@
 All keys here are user keys.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 import msgspec

@@ -1,7 +1,5 @@
 """Checks a mutation against the shard's range and locks, and passes it to the code that executes its kind."""
 
-from __future__ import annotations
-
 from kvstore.base.limits import TXN_VISITED_KEYS_MAX
 from kvstore.operations import (
     Batch,

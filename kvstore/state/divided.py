@@ -6,11 +6,8 @@ revision was known. They lie elsewhere and name a provisional revision, which is
 Invariant: no caller sees a provisional revision.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_right
 from collections.abc import Callable, Iterable, Iterator
-from typing import TypeVar
 
 import msgspec
 from msgspec.structs import replace
@@ -23,11 +20,10 @@ from kvstore.state.history import History, Renumbered
 from kvstore.storage.planes import EARLY, BlockRange, block_bounds, part_key
 from kvstore.storage.protocol import Record
 
-Revisions = TypeVar("Revisions", Found, KeyValue)
 Records = Callable[[bytes, bytes], Iterable[tuple[bytes, Record | None]]]
 
 
-def with_revision(record: Revisions, renumbered: Renumbered) -> Revisions:
+def with_revision[Revisions: (Found, KeyValue)](record: Revisions, renumbered: Renumbered) -> Revisions:
     """The record with the final revision, if the delete's transaction wrote it."""
     if record.mod_revision != renumbered.provisional:
         return record

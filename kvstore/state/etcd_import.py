@@ -5,8 +5,6 @@ Invariant: records are accepted only from the source that claimed the empty keys
 Invariant: a step that fails changes nothing.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_right
 from collections import Counter
 from itertools import compress

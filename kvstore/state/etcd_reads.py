@@ -5,8 +5,6 @@ Invariant: a frame's work and results are bounded. Reads beyond its budget get O
 Invariant: one Range takes about one slice.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_left
 from collections.abc import Mapping, Sequence
 from typing import Protocol

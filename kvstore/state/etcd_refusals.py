@@ -1,7 +1,5 @@
 """Why a shard refuses an operation of operations/etcd.py."""
 
-from __future__ import annotations
-
 from typing import Final
 
 from kvstore.base.errors import Code

@@ -4,8 +4,6 @@ Invariant: range, shard epoch and locks are checked after the stored-result look
 Invariant: an operation that fails stores nothing, so a retry runs it again.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from itertools import repeat
 from operator import attrgetter

@@ -13,8 +13,6 @@ Invariant: with `grace`, a large entry counts towards the size limit only after 
            watchers have yet to read, including itself. Pins and grace together add at most PINNED_BYTES_MAX.
 """
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Iterable, Sequence
 

@@ -8,8 +8,6 @@ Invariant: one reader does a bounded amount of work. An unfinished read returns 
 Invariant: a page of changes holds whole revisions, except those that are stored divided (change_log.py).
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 from kvstore.base.errors import Code, DamagedRecord

@@ -16,8 +16,6 @@ Invariant: no read sees a key that the delete may change until it is complete (`
 Invariant: keys and bytes are counted here, not by the store, so every replica ends a step at the same key.
 """
 
-from __future__ import annotations
-
 import sys
 from bisect import bisect_left
 from collections.abc import Iterator

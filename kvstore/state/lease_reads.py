@@ -4,8 +4,6 @@ Invariant: a live lease's key that a prepared transaction may attach or detach i
            may be acknowledged already, and the caller's GetTtl waits for its lock.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 from kvstore.base.key_groups import group_end

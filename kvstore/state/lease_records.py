@@ -9,8 +9,6 @@
 Invariant: all but the last are in the key group `home`, so no split divides them.
 """
 
-from __future__ import annotations
-
 import hashlib
 import struct
 

@@ -6,8 +6,6 @@ lease or attaching a key takes constant time.
 Invariant: a kept count equals the one that reading the list would give, so apply does not depend on what is kept.
 """
 
-from __future__ import annotations
-
 import sys
 
 from kvstore.base.key_groups import group_end

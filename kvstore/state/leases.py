@@ -10,8 +10,6 @@ Invariant: expiry names the timer that ran out, so it has no effect after a rene
 Invariant: a lease gives no caller access to a key outside its grants. See `Leases.denial`.
 """
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Sequence
 from typing import Final, Protocol

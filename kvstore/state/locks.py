@@ -6,8 +6,6 @@ Invariant: every part, and the anchor of every commit record, lies in the shard.
 Invariant: the locks of different attempts never conflict, and a part holds an exclusive lock on every key it writes.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_left
 from collections.abc import Iterable, Iterator, Sequence
 from typing import Final

@@ -9,8 +9,6 @@ Invariant: no placeholder is stored or returned. History would keep it as the re
            key ends the shard's history, as a restore does.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator, Mapping, Sequence, Set
 from typing import Final, Protocol
 

@@ -24,8 +24,6 @@ Invariant: the target records absorbed ids. Its range and epoch cannot show whet
 Invariant: a frozen shard rejects CommitMerge and BarMerge.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 import msgspec

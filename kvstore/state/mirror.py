@@ -8,8 +8,6 @@ Invariant: a passive shard measures no timer. A key's timer holds its deadline o
            starts any number of them.
 """
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Container
 from itertools import groupby, takewhile

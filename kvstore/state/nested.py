@@ -4,8 +4,6 @@ Invariant: the changes of an accepted transaction fit in one history block, so i
            Only the ranges that a SpreadEvaluation leaves to large_delete.py are exempt.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import Final
 

@@ -7,8 +7,6 @@ Invariant: an overlay has every changed key of its range, for the blocks added s
            by narrowing the range.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_left
 from collections.abc import Hashable, Iterator
 from itertools import accumulate

@@ -9,8 +9,6 @@ Invariant: Decide needs the anchor's part, which Abort removes. So an aborted at
 Invariant: only Forget removes a commit record. Abort, Resolve and Forget never fail.
 """
 
-from __future__ import annotations
-
 from hashlib import blake2b
 from typing import Final
 

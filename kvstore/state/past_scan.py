@@ -3,8 +3,6 @@
 Invariant: a page ends where either source does, so it never skips a key.
 """
 
-from __future__ import annotations
-
 from weakref import WeakKeyDictionary
 
 from kvstore.base.errors import DamagedRecord

@@ -10,8 +10,6 @@ Invariant: under the rules of 0.5, a caller gets a pin only while it holds at mo
            it cannot take the last ones. Renewals are never refused.
 """
 
-from __future__ import annotations
-
 import hashlib
 from collections.abc import Iterable
 from typing import Final

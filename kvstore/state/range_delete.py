@@ -3,8 +3,6 @@
 Invariant: the bytes are counted here, not by the store: where the page ends is part of the replicated result.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_left
 from itertools import accumulate
 

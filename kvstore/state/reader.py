@@ -5,8 +5,6 @@ Invariant: a frame stops within one step of loading more than a reply can hold. 
            smaller budgets of their own.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from typing import Final, cast
 

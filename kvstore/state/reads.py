@@ -6,8 +6,6 @@ still have a cursor.
 Invariant: without concurrent writes, following the cursors visits every key of the range exactly once.
 """
 
-from __future__ import annotations
-
 from kvstore.base.key_ranges import key_after
 from kvstore.base.limits import KEY_BYTES_MAX, KEYSPACE_PREFIX_BYTES
 from kvstore.operations import Count, Counted, Item, Page, Scan, ScanKeys, ScanTtls, TimedPage

@@ -8,8 +8,6 @@ Invariant: whoever changes the settings also assigns `history`, which discards t
 Invariant: the observer hears of an entry only once it can no longer be rolled back.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 import msgspec

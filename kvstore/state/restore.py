@@ -3,8 +3,6 @@
 Invariant: a record replaces only an older one, so a Restore can be repeated.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from itertools import compress
 from operator import attrgetter

@@ -10,8 +10,6 @@ Invariant: `answers` is ordered by (issued_at, seq) while `_in_order` is set.
 Invariant: equal sessions encode to the same bytes, regardless of insertion order.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from itertools import islice
 

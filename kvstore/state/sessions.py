@@ -15,8 +15,6 @@ Invariant: a session is indexed at or before the time slice of its oldest result
 Source: Raft thesis, 6.3. See docs/internals/state.md.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator, Mapping
 from heapq import heappop, heappush
 

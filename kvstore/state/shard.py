@@ -6,8 +6,6 @@ Invariant: entries are applied once, in index order; applied_index is the last o
 Invariant: the timestamp never decreases.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from typing import Final

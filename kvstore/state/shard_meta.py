@@ -7,8 +7,6 @@ Invariant: every parameter of `apply` that is not in an entry is stored here, so
            settings compute the same state.
 """
 
-from __future__ import annotations
-
 import msgspec
 
 from kvstore.base.errors import DamagedRecord

@@ -10,8 +10,6 @@ Invariant: a key group is never divided.
 Invariant: splits are rejected in a joint configuration, since neither half of it may decide alone for the child.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 import msgspec

@@ -13,8 +13,6 @@ Invariant: a timestamp exceeds an earlier trusted one by at most twice the real 
            store's time was corrected meanwhile.
 """
 
-from __future__ import annotations
-
 from collections import deque
 
 import msgspec

@@ -7,8 +7,6 @@ Invariant: a key's timestamps never decrease, through splits and merges too. Its
 Invariant: each read covers keys that all have the same spans, so it follows one sequence of blocks.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from itertools import takewhile
 from typing import Final

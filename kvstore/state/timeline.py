@@ -8,8 +8,6 @@ Invariant: spans are ordered and disjoint, and no timer started later than `Span
 Invariant: `after` and `loosest` are part of apply, so their results must never change.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_left
 from collections.abc import Callable
 from itertools import pairwise

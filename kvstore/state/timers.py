@@ -7,8 +7,6 @@ Invariant: a key's serial number rises whenever its timer starts, through splits
 Invariant: `elapsed` covers every stored timer. While it is empty, writes need not look at the plane.
 """
 
-from __future__ import annotations
-
 import struct
 from collections.abc import Callable
 

@@ -10,8 +10,6 @@ Invariant: every unused byte of the copy is zero. Releases before 0.6 left parts
 Invariant: a failure before the switch leaves the store running on the old file.
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 import stat

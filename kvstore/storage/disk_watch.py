@@ -11,8 +11,6 @@ Writes that wait for a flush count as used already.
 Invariant: `full` does not flap: it clears only at a margin above the floor, or after a defragmentation.
 """
 
-from __future__ import annotations
-
 import logging
 import os
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """Storage errors in addition to those of `kvstore.base.errors`."""
 
-from __future__ import annotations
-
 import errno
 
 from kvstore.base.errors import DamagedRecord, StartRefused

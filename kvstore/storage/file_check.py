@@ -6,8 +6,6 @@ Invariant: unless the copy lost nothing, the damaged file is kept until its shar
            those of two further rewrites in that time.
 """
 
-from __future__ import annotations
-
 import logging
 import os
 import stat

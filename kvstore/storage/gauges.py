@@ -1,7 +1,5 @@
 """Gauges over the log store, the state store and their file system."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 from kvstore.base.disk_space import DiskSpace

@@ -4,8 +4,6 @@ Invariant: a node writes only into the data directory that it has opened. If ano
            is mounted late, the node's identity and format must not end up there.
 """
 
-from __future__ import annotations
-
 import errno
 import os
 from pathlib import Path
@@ -27,7 +25,7 @@ class HeldPath:
     def is_lost(self) -> bool:
         try:
             return not os.path.samestat(self._held, os.stat(self.path))
-        except (FileNotFoundError, NotADirectoryError):
+        except FileNotFoundError, NotADirectoryError:
             return True
 
 

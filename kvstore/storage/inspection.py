@@ -6,8 +6,6 @@ that transaction: its steps read the disk themselves, on any thread.
 Invariant: once `lost` is set, pages may have been reused, and the results of the inspection mean nothing.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection, Iterator
 from contextlib import contextmanager
 from pathlib import Path

@@ -20,8 +20,6 @@ Invariant: these layouts are stored on disk; changing one requires a new FORMAT_
 Invariant: data keys sort by full key, and entries by index. Shared values sort before the records that name them.
 """
 
-from __future__ import annotations
-
 import struct
 from collections.abc import Iterator
 from enum import IntEnum

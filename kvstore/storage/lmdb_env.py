@@ -4,8 +4,6 @@ Invariant: the file is checked for truncation before LMDB reads it (`lmdb_file`)
 Invariant: the map grows only while this process has no open transaction; callers close their readers first.
 """
 
-from __future__ import annotations
-
 import mmap
 import os
 from pathlib import Path

@@ -7,8 +7,6 @@ file, we therefore walk the trees and check that every reachable page is present
 Invariant: an unsupported format prevents startup; it is never reported as lost data.
 """
 
-from __future__ import annotations
-
 import struct
 from contextlib import suppress
 from pathlib import Path

@@ -9,8 +9,6 @@ Invariant: this module neither maps the file nor passes it to LMDB.
 Invariant: whatever the file holds, a walk ends, and raises nothing but BadPage and OSError.
 """
 
-from __future__ import annotations
-
 import errno
 import mmap
 import os

@@ -11,8 +11,6 @@ Invariant: a move that a crash interrupts can be completed by calling `finish_mo
 Invariant: copies from another cluster or from an earlier release are never listed: they may be the last of their data.
 """
 
-from __future__ import annotations
-
 import calendar
 import os
 import re

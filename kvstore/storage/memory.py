@@ -8,13 +8,11 @@ Invariant: each writer has one batch in flight; later submissions form the next 
 Invariant: a crashed store changes nothing and runs no callbacks.
 """
 
-from __future__ import annotations
-
 import asyncio
 import random
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
-from typing import Generic, TypeVar, cast
+from typing import cast
 
 import lmdb
 
@@ -35,8 +33,6 @@ from kvstore.storage.pace import FreePacer
 from kvstore.storage.protocol import Done, OnFatal
 from kvstore.storage.state.store import EnvStateStore
 from kvstore.storage.writer import OnCommit
-
-Job = TypeVar("Job")
 
 SEGMENT_BYTES = 64 * KIB  # small, so that simulations often rotate segments and write to LMDB
 STORE_BYTES = 32 * KIB
@@ -134,7 +130,7 @@ def _repair(env: MemoryEnvironment, layout: Layout, known: FileDamaged | None) -
     return Rewrite(layout.file, reason, lost)
 
 
-class MemoryWriter(Generic[Job]):
+class MemoryWriter[Job]:
     """The simulated counterpart of `writer.WriterThread`."""
 
     def __init__(
@@ -194,7 +190,7 @@ class MemoryWriter(Generic[Job]):
         try:
             if self._in_flight and not self.failed:
                 self._commit([job for job, _ in self._in_flight])
-        except (PowerCut, DamagedRecord):
+        except PowerCut, DamagedRecord:
             pass
 
     @contextmanager
@@ -252,13 +248,13 @@ class _Writers:
         self._loop = loop
         self._on_commit = on_commit
 
-    def journal(self, commit: Callable[[Sequence[Job]], None], on_fatal: OnFatal) -> MemoryWriter[Job]:
+    def journal[Job](self, commit: Callable[[Sequence[Job]], None], on_fatal: OnFatal) -> MemoryWriter[Job]:
         disk = self._disk
         return MemoryWriter(
             disk, disk.log_files, loop=self._loop, commit=commit, on_fatal=on_fatal, on_commit=self._on_commit
         )
 
-    def store(
+    def store[Job](
         self, commit: Callable[[Sequence[Job]], None], on_fatal: OnFatal, idle: Callable[[], bool]
     ) -> MemoryWriter[Job]:
         disk = self._disk

@@ -6,8 +6,6 @@ Invariant: a read transaction sees the state that was committed when it began.
 Invariant: at most one write transaction is open. It sees its own writes, and aborting it undoes them.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_left, bisect_right, insort
 from collections.abc import Iterable, Iterator
 from types import TracebackType

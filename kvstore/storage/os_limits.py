@@ -3,8 +3,6 @@
 Invariant: diagnosis opens no file and starts no thread, since those may be what has run out.
 """
 
-from __future__ import annotations
-
 import contextlib
 import errno
 import os

@@ -11,8 +11,6 @@ Invariant: the loop never waits for LMDB's write lock without `suspend`: its hol
 Invariant: after `release`, the thread never waits for a grant.
 """
 
-from __future__ import annotations
-
 import asyncio
 import threading
 import time

@@ -11,8 +11,6 @@ written before their revision is known are stored under EARLY plus a provisional
 Invariant: no keyspace number begins with one of these bytes. Data sorts before planes, and planes before blocks.
 """
 
-from __future__ import annotations
-
 import struct
 from bisect import bisect_left, bisect_right
 from collections.abc import Iterable, Sequence

@@ -7,13 +7,11 @@ Invariant: a log submission's `done` runs only after it and all earlier submissi
 Invariant: a failed commit is never retried: `on_fatal` runs once, no further `done` runs, and the process exits.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from itertools import compress, repeat, starmap
 from operator import is_
-from typing import Any, NamedTuple, Protocol, TypeVar, final
+from typing import Any, NamedTuple, Protocol, final
 
 import msgspec
 
@@ -25,8 +23,6 @@ from raft.types import ConfState, Entry, HardState, SnapshotMeta
 Done = Callable[[], None]
 OnFatal = Callable[[BaseException], None]
 DISMANTLE_STEP = 256
-
-T = TypeVar("T")
 
 
 def dismantled(held: dict[Any, Any] | list[Any]) -> Iterator[None]:
@@ -212,7 +208,7 @@ def find_each(get: Callable[[bytes], Record | None], keys: Iterable[bytes], byte
     return found
 
 
-def new_to_table(items: Iterable[T], helds: Iterable[Held]) -> Iterator[T]:
+def new_to_table[T](items: Iterable[T], helds: Iterable[Held]) -> Iterator[T]:
     """The items whose change replaced nothing in the memtable."""
     return compress(items, map(is_, helds, repeat(ABSENT)))
 

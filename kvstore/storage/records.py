@@ -10,13 +10,10 @@ records. It comes last so that verification needs no slicing: the CRC over body 
 Invariant: a record that fails its checksum raises DamagedRecord and is never returned.
 """
 
-from __future__ import annotations
-
 import struct
 from collections.abc import Container, Iterable, Sequence
 from itertools import compress
 from operator import itemgetter
-from typing import TypeVar
 from zlib import crc32
 
 import msgspec
@@ -47,8 +44,6 @@ _unpack_entry = _ENTRY_HEAD.unpack_from
 _pack_data = _DATA_HEAD.pack
 _unpack_data = _DATA_HEAD.unpack_from
 own_checksum = itemgetter(slice(-CRC_BYTES, None))
-
-T = TypeVar("T")
 
 
 def seal(key: bytes, body: bytes) -> bytes:
@@ -183,7 +178,7 @@ def encode_struct(key: bytes, value: object) -> bytes:
     return seal(key, _encode(value))
 
 
-def decode_struct(key: bytes, raw: bytes, kind: type[T]) -> T:
+def decode_struct[T](key: bytes, raw: bytes, kind: type[T]) -> T:
     """Raises DamagedRecord."""
     try:
         return msgspec.msgpack.decode(unseal(key, raw), type=kind)

@@ -10,8 +10,6 @@ Invariant: no whole record begins with MARK, which would be its revision.
 Invariant: a reduced record's checksum covers the LMDB key that holds it, also where that is part of a long key.
 """
 
-from __future__ import annotations
-
 import struct
 from zlib import crc32
 

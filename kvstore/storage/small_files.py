@@ -3,8 +3,6 @@
 Invariant: after a crash, a file has either its old or its new content.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 from pathlib import Path

@@ -11,8 +11,6 @@ or holds lines of these kinds:
 Invariant: a blank marker still occupies a block, so that a line can be added on a full disk.
 """
 
-from __future__ import annotations
-
 import os
 import threading
 from contextlib import suppress

@@ -3,8 +3,6 @@
 Invariant: a failed sync raises and is never retried, because a second one may report success for lost pages.
 """
 
-from __future__ import annotations
-
 import errno
 import os
 from pathlib import Path

@@ -9,27 +9,23 @@ Invariant: after a failure, nothing commits, no `done` runs, and `on_fatal` runs
 Invariant: an exception in `done` is fatal too. Otherwise the loop would log it and skip the batch's other callbacks.
 """
 
-from __future__ import annotations
-
 import asyncio
 import threading
 import time
 from collections.abc import Callable, Sequence
 from queue import Empty, SimpleQueue
-from typing import Generic, Protocol, TypeVar
+from typing import Protocol
 
 from kvstore.base.errors import StorageFault
 from kvstore.storage.protocol import Done, OnFatal
 
-Job = TypeVar("Job")
-AnyJob = TypeVar("AnyJob", contravariant=True)
 OnCommit = Callable[[float, int], None]
 """Metrics callback, run on the loop with each batch's commit time in seconds and its number of jobs."""
 
 _CLOSE_POLL_SECONDS = 0.02
 
 
-class Writer(Protocol[AnyJob]):
+class Writer[AnyJob](Protocol):
     """Implemented by `WriterThread` and `memory.MemoryWriter`."""
 
     @property
@@ -39,7 +35,7 @@ class Writer(Protocol[AnyJob]):
     def close(self) -> None: ...
 
 
-class WriterThread(Generic[Job]):
+class WriterThread[Job]:
     """Calls `commit` on a thread with all queued jobs.
 
     `idle` does background work once the queue has been empty for `idle_seconds`, and returns whether more remains.

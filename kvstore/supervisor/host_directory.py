@@ -11,8 +11,6 @@ Invariant: a crash during that move loses nothing. FORMAT leaves first, so no re
 Invariant: a lower --processes never leaves out a node that may still be a member.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 import re

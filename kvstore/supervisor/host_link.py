@@ -7,8 +7,6 @@ port, certificate or token of its own.
 Invariant: neither side waits for the other. A line that does not fit is dropped, and the next one repeats its content.
 """
 
-from __future__ import annotations
-
 import asyncio
 import faulthandler
 import json

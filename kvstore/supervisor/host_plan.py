@@ -6,8 +6,6 @@ Invariant: only the first node founds a cluster, so each host has at most one fo
            host's nodes has data.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, replace
 from itertools import combinations

@@ -10,8 +10,6 @@ Invariant: a node hangs only while it neither works nor says that its event loop
 Invariant: a node that survives SIGKILL is not started a second time, and does not keep the supervisor from exiting.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import json

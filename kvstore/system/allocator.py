@@ -5,8 +5,6 @@ that can amount to as much as the node uses. And a failed request can leave its 
 wait for the next scheduled collection (collector.py).
 """
 
-from __future__ import annotations
-
 import asyncio
 import ctypes
 import gc

@@ -1,7 +1,5 @@
 """Reads a file that a node wrote whole, and whose length may have been damaged since."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 BYTES_MAX = 256 << 20  # above anything that a node writes this way

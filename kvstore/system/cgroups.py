@@ -4,8 +4,6 @@ Invariant: the lowest limit of the process's group and its ancestors counts. Of 
            kernel shows only the memory limit of version 1.
 """
 
-from __future__ import annotations
-
 import math
 import os
 import re

@@ -85,7 +85,7 @@ def activity(pid: int) -> tuple[bool, int]:
     try:
         folder = Path(f"/proc/{pid}")
         runs, io = any(fields(thread)[0] == b"R" for thread in (folder / "task").iterdir()), int(fields(folder)[9])
-    except (OSError, IndexError):
+    except OSError, IndexError:
         return False, 0
     with contextlib.suppress(OSError):  # not every kernel counts bytes, but all count the pages that were read in
         lines = (folder / "io").read_text().splitlines()

@@ -12,8 +12,6 @@ Invariant: scheduled full collections use at most FULL_PART of the time.
 Invariant: there is one Collector per process, started by cli/server/serve. Embedded nodes keep Python's defaults.
 """
 
-from __future__ import annotations
-
 import asyncio
 import gc
 import time

@@ -4,8 +4,6 @@ The process does this itself, because a Kubernetes pod has no setting for it. It
 (PR_SET_DUMPABLE), or the supervisor could not read its nodes' files in /proc.
 """
 
-from __future__ import annotations
-
 from contextlib import suppress
 from pathlib import Path
 

@@ -6,8 +6,6 @@ thread that loops in native code may hold the GIL.
 Invariant: there is one CrashGuard per process, made by cli/server/serve. Embedded nodes leave signals to their program.
 """
 
-from __future__ import annotations
-
 import asyncio
 import faulthandler
 import os

@@ -1,7 +1,5 @@
 """A deadline at which Linux kills this process. It needs no thread, and no signal that an application might use."""
 
-from __future__ import annotations
-
 import ctypes
 import signal
 import sys

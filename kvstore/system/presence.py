@@ -6,8 +6,6 @@ errors depends on the Python. tests/test_tidy.py keeps them out of the code that
 Invariant: a path is absent only if the system has said so. Any other error is raised.
 """
 
-from __future__ import annotations
-
 import os
 from pathlib import Path
 

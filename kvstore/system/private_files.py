@@ -4,8 +4,6 @@ Invariant: the mode is set at creation, so nobody else can open the file in betw
            and the umask, which belongs to the embedding process, is never changed.
 """
 
-from __future__ import annotations
-
 import os
 from pathlib import Path
 from typing import BinaryIO

@@ -9,8 +9,6 @@ Invariant: a reader that has stopped delays the exit by seconds at most.
 Native code that writes to a descriptor itself still waits, except after `limit_native_waits`.
 """
 
-from __future__ import annotations
-
 import atexit
 import io
 import os

@@ -4,8 +4,6 @@ Invariant: when the last node of a process stops, the previous value is restored
            in the meantime. Nodes may start and stop in any order and on any thread.
 """
 
-from __future__ import annotations
-
 import sys
 import threading
 from collections.abc import Iterator

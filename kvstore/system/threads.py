@@ -1,17 +1,12 @@
 """Runs blocking calls beside a command's event loop."""
 
-from __future__ import annotations
-
 import asyncio
 import threading
 from collections.abc import Callable
 from concurrent.futures import Future
-from typing import TypeVar
-
-T = TypeVar("T")
 
 
-async def in_daemon_thread(call: Callable[[], T]) -> T:
+async def in_daemon_thread[T](call: Callable[[], T]) -> T:
     """Runs a call that may wait on a pipe indefinitely, without blocking the loop, Ctrl-C or the process's exit."""
     result: Future[T] = Future()
     result.set_running_or_notify_cancel()

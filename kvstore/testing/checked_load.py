@@ -5,8 +5,6 @@
 - Compare-and-set increments: the total is between the acknowledged count and that count plus the unknown outcomes.
 """
 
-from __future__ import annotations
-
 import asyncio
 import time
 from dataclasses import dataclass, field

@@ -4,8 +4,6 @@ Invariant: while two nodes are separated, no TCP connection or datagram passes b
            carries no data, still connects, so neither takes the other for dead.
 """
 
-from __future__ import annotations
-
 import errno
 import socket
 from collections.abc import Collection, Iterable, Mapping, Sequence

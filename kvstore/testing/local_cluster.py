@@ -13,8 +13,6 @@ The nodes are the production ones: LMDB with fsync, HTTP on free ports of 127.0.
 Invariant: after the context is left, no task, thread, socket or temporary folder of the cluster is left.
 """
 
-from __future__ import annotations
-
 import asyncio
 import shutil
 import socket

@@ -3,8 +3,6 @@
 Invariant: held input is delivered once and in order on `release`. Beyond one read, it waits in the kernel.
 """
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import ExitStack
 from typing import cast

@@ -1,16 +1,11 @@
 """Waits for a condition that no event announces. A timeout says what was awaited."""
 
-from __future__ import annotations
-
 import asyncio
 import functools
 import inspect
 import linecache
 import time
 from collections.abc import Callable
-from typing import TypeVar
-
-T = TypeVar("T")
 
 LOCAL_POLL_SECONDS = 0.005
 POLL_SECONDS = 0.02  # for conditions that may send requests
@@ -39,7 +34,7 @@ async def until(
         raise _timed_out(true, seconds, what) from None
 
 
-def eventually(true: Callable[[], T], *, seconds: float = 60.0, what: str = "") -> T:
+def eventually[T](true: Callable[[], T], *, seconds: float = 60.0, what: str = "") -> T:
     """Block until the function returns a true value, and return that value. Raises TimeoutError as `until` does."""
     deadline = time.monotonic() + seconds
     while not (result := true()):

@@ -1,7 +1,5 @@
 """Picks loopback ports that are unlikely to be taken while a node is starting or stopped."""
 
-from __future__ import annotations
-
 import os
 import random
 import socket

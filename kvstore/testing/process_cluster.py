@@ -3,8 +3,6 @@
 Invariant: leaving the context kills every node. On Linux the kernel also kills them if this process dies.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import itertools
@@ -187,7 +185,7 @@ class ProcessCluster:
         try:
             async with self._http.get(f"{self.url(name)}{path}") as response:
                 return await response.json() if response.status == 200 else None
-        except (aiohttp.ClientError, TimeoutError, OSError):
+        except aiohttp.ClientError, TimeoutError, OSError:
             return None
 
     async def ask(self, through: str, method: str, path: str, body: Any = None) -> Any:

@@ -1,7 +1,5 @@
 """Throwaway credentials for a cluster that runs with a secret, TLS and authentication, and its clients' options."""
 
-from __future__ import annotations
-
 import secrets
 from collections.abc import Mapping, Sequence
 from pathlib import Path

@@ -3,8 +3,6 @@
 Invariant: on Linux, the kernel kills it if this process dies.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import os

@@ -1,7 +1,5 @@
 """Capped exponential backoff, jittered to between 50% and 100% of each delay."""
 
-from __future__ import annotations
-
 import random
 
 

@@ -5,8 +5,6 @@ Importing `cryptography` is slow, so import this module only when TLS is in use.
 Invariant: a certificate from `make_client` never passes `is_node`.
 """
 
-from __future__ import annotations
-
 import ipaddress
 import os
 import re
@@ -160,7 +158,7 @@ def _issue(ca: KeyPair, name: str, days: float, extensions: Sequence[x509.Extens
     try:
         bundle = x509.load_pem_x509_certificates(ca.cert)
         signer = serialization.load_pem_private_key(ca.key, None)
-    except (ValueError, TypeError, UnsupportedAlgorithm, x509.InvalidVersion):
+    except ValueError, TypeError, UnsupportedAlgorithm, x509.InvalidVersion:
         raise ValueError("the CA must be a PEM certificate and an unencrypted PEM key") from None
     if not isinstance(signer, ec.EllipticCurvePrivateKey | rsa.RSAPrivateKey):
         raise ValueError("the CA key must be an ECDSA or RSA key")  # noqa: TRY004  (bad input, not a bad argument type)

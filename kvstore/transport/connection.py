@@ -11,8 +11,6 @@ Invariant: a frame with vitals fills a packet, so a link that has begun to drop 
 Called by: peer_link, which owns the task that calls `run`.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections import deque

@@ -6,8 +6,6 @@ A killed process closes its connections before its listener, so the first connec
 Invariant: only a refusal indicates a crash. Timeouts, DNS failures and unreachable networks prove nothing.
 """
 
-from __future__ import annotations
-
 import asyncio
 import ipaddress
 import socket
@@ -32,7 +30,7 @@ async def probe(address: str, *, seconds_max: float, linger: float = 0.0) -> Rea
     try:
         async with asyncio.timeout(seconds_max):
             return await _probe_all(address, linger)
-    except (TimeoutError, OSError):
+    except TimeoutError, OSError:
         return Reach.UNKNOWN
 
 
@@ -61,7 +59,7 @@ async def _probe_one(family: socket.AddressFamily, target: Any, linger: float) -
         one.setblocking(False)
         try:
             await loop.sock_connect(one, target)
-        except (ConnectionRefusedError, ConnectionResetError):
+        except ConnectionRefusedError, ConnectionResetError:
             return Reach.REFUSED
         except OSError:
             return Reach.UNKNOWN

@@ -3,8 +3,6 @@
 Invariant: leaving the `async with` block releases the connection, even if the peer is unresponsive.
 """
 
-from __future__ import annotations
-
 import asyncio
 import socket
 from collections.abc import AsyncIterator, Sequence

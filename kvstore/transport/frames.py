@@ -12,8 +12,6 @@ Invariant: fields are added only at the end of an array, with a default; older n
 Invariant: a message's entries have contiguous indexes and non-decreasing terms.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import dataclass, field
 from itertools import count, repeat
@@ -163,7 +161,7 @@ def _why_undecodable(data: bytes, error: Exception) -> str:
     """Explain a decode failure. A version mismatch takes priority, since other versions may have any layout."""
     try:
         version = _decode_version(data).version
-    except (msgspec.DecodeError, RecursionError, UnicodeDecodeError):
+    except msgspec.DecodeError, RecursionError, UnicodeDecodeError:
         version = FRAME_VERSION
     if version != FRAME_VERSION:
         return f"unsupported frame version {version}; this node uses {FRAME_VERSION}"

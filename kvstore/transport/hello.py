@@ -14,8 +14,6 @@ Invariant: a connection is untrusted until `greet_as_dialer` or `greet_as_listen
 Invariant: a rejection closes the connection with a `Fault`, which both sides log.
 """
 
-from __future__ import annotations
-
 import asyncio
 import hashlib
 import hmac

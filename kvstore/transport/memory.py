@@ -8,8 +8,6 @@ Invariant: time comes from the loop and randomness from the given generator, so 
 Invariant: frames pass through the real codec, so nodes never share objects.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextvars
 import random

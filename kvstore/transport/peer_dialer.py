@@ -3,8 +3,6 @@
 Invariant: a node that sends TLS never falls back to plaintext.
 """
 
-from __future__ import annotations
-
 import socket
 from ssl import SSLContext
 from typing import TYPE_CHECKING, Any

@@ -11,8 +11,6 @@ Invariant: the handler is never called before `start` or after `close`.
 Called by: kvstore/node, which mounts `routes()`, calls `identify` and passes the transport to the host.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import random

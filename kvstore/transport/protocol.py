@@ -6,8 +6,6 @@ delivery, so messages are dropped rather than queued without bound.
 Invariant: handlers run on the event loop, and never from inside `send`.
 """
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator, Awaitable, Callable, Mapping
 from dataclasses import dataclass
 from typing import Protocol

@@ -3,8 +3,6 @@
 Invariant: at most KEYS_MAX distinct warnings are tracked.
 """
 
-from __future__ import annotations
-
 import logging
 
 KEYS_MAX = 256

@@ -1,7 +1,5 @@
 """Transport limits and timeouts, which may differ between nodes. `__post_init__` asserts their relations."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 from kvstore.base.config import timeout_scale

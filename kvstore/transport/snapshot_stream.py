@@ -8,8 +8,6 @@ Invariant: a disconnect never cancels the handler, which would leave it unclear 
 Invariant: each direction has at most settings.snapshot_streams_max active and snapshot_waiting_max waiting streams.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections import deque

@@ -13,8 +13,6 @@ Messages are tagged MessagePack arrays. Large ones are sent in parts (see frames
 Invariant: `read_*` return a message or raise StreamBroken, for any input.
 """
 
-from __future__ import annotations
-
 import zlib
 from typing import Annotated
 

@@ -4,8 +4,6 @@ Invariant: files take effect only after the node has completed a mutual handshak
            half-written file never replaces a working one. Open connections are not affected by a reload.
 """
 
-from __future__ import annotations
-
 import asyncio
 import hashlib
 import logging

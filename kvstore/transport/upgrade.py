@@ -1,7 +1,5 @@
 """Upgrades an incoming HTTP request to a WebSocket, or to plain framing."""
 
-from __future__ import annotations
-
 from aiohttp import web
 
 from kvstore.wire.channel import Channel, WebSocketChannel

@@ -8,8 +8,6 @@ Invariant: a message that is still arriving is progress for both sides. The rece
 Read next: plain_channel.
 """
 
-from __future__ import annotations
-
 import asyncio
 import math
 from abc import ABC, abstractmethod

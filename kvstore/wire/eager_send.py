@@ -6,8 +6,6 @@ and a loop iteration per message. If it does suspend, a task runs the rest, as f
 Invariant: after `hand_over` returns a future, the caller sends no other message until that future is done.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from collections.abc import Coroutine, Generator
@@ -37,7 +35,7 @@ class _Suspended:
         self._coroutine = coroutine
         self._yielded = yielded
 
-    def __await__(self) -> Generator[Any, None, None]:
+    def __await__(self) -> Generator[Any]:
         with contextlib.closing(self._coroutine):
             yield self._yielded  # the task waits for it as if it had run the first step itself
             yield from self._coroutine.__await__()

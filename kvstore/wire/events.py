@@ -6,8 +6,6 @@ short trail of position changes, and builds its token on demand.
 Invariant: an event's token resumes exactly after that event, however much later it is read.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from typing import Literal
 

@@ -4,8 +4,6 @@ The dialer offers it in the WebSocket handshake, as a hop-by-hop header. An HTTP
 so the connection stays a WebSocket. The dialer sends first, once it has read the response.
 """
 
-from __future__ import annotations
-
 import struct
 from collections.abc import Mapping
 from urllib.parse import quote

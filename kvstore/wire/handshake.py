@@ -1,7 +1,5 @@
 """Gives access to the HTTP response of a WebSocket handshake, which aiohttp's `ws_connect` does not expose."""
 
-from __future__ import annotations
-
 from contextvars import ContextVar
 
 import aiohttp

@@ -8,8 +8,6 @@ Invariant: an event loop has at most one thread per address, however often its c
 Invariant: a result that came too late for its callers serves the next one, so a slow name server only delays them.
 """
 
-from __future__ import annotations
-
 import asyncio
 import encodings.idna  # noqa: F401  (getaddrinfo imports it lazily; under gevent, concurrent imports can deadlock)
 import socket

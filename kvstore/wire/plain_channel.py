@@ -7,8 +7,6 @@ Invariant: a frame's length is checked before its payload is collected. While no
            once UNREAD_BYTES_MAX are buffered.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 from contextlib import suppress

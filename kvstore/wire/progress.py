@@ -4,8 +4,6 @@ Invariant: a transfer counts as moving only while it averages SLOW_BYTES_PER_SEC
            A sender that trickles therefore holds a buffer for a time that the buffer's size bounds.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 

@@ -6,8 +6,6 @@ pipelined. Replies arrive in any order and carry the request's `id`.
 Invariant: for any input, `decode_requests` returns frames or raises Invalid.
 """
 
-from __future__ import annotations
-
 from typing import Annotated
 
 import msgspec

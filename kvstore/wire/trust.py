@@ -4,8 +4,6 @@ Invariant: every TLS context that verifies certificates has VERIFY_FLAGS. Python
            checks, which many private CAs fail.
 """
 
-from __future__ import annotations
-
 import os
 import ssl
 

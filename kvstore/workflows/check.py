@@ -4,8 +4,6 @@ Invariant: this only reads. The calls that workflow code makes beyond its journa
 Invariant: one run's journal is in memory at a time.
 """
 
-from __future__ import annotations
-
 import functools
 from collections import Counter
 from collections.abc import AsyncIterator, Awaitable, Callable, Collection

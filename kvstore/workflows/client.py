@@ -1,18 +1,16 @@
 """`Workflows`: starts, inspects and controls runs and schedules, from any process."""
 
-from __future__ import annotations
-
 import asyncio
 import builtins
 from collections.abc import Coroutine, Mapping, Sequence
 from functools import partial
-from typing import Any, TypeVar, overload
+from typing import Any, overload
 
 from msgspec.structs import replace
 
-from kvstore.client import Client, Invalid, KVError, Put, SyncTransaction, Transaction
+from kvstore.client import Client, Invalid, KVError, Put, SyncClient, SyncTransaction, Transaction
 from kvstore.recipes.arguments import checked_timeout
-from kvstore.recipes.bridge import C, Recipe, bridged
+from kvstore.recipes.bridge import Recipe, bridged
 from kvstore.runs import control, envelope, fork, queries, schedule_control, transitions
 from kvstore.runs.keys import RunKeys
 from kvstore.runs.limits import LIST_RUNS_MAX, LIST_SCHEDULES_MAX, SIGNAL_BYTES_MAX
@@ -30,13 +28,11 @@ from kvstore.workflows.streams import RunStream
 from kvstore.workflows.values import payload
 from kvstore.workflows.values.hints import Converter
 
-T = TypeVar("T")
-
 UNAWAITED_MAX = 256
 TRAILING_SECONDS_MAX = 5.0  # a local clock that is further ahead of the store's is wrong
 
 
-class Workflows(Recipe[C]):
+class Workflows[C: Client | SyncClient](Recipe[C]):
     """Await the methods with a Client, and call them with a SyncClient. An unknown run id raises RunNotFound."""
 
     def __init__(self, kv: C, *, converter: Converter | None = None, codec: payload.Codec | None = None) -> None:
@@ -148,7 +144,7 @@ class Workflows(Recipe[C]):
         return self._payloads.decode(data, Any if type is None else type, f"the value {name!r} of run {id!r}")
 
     @overload
-    def stream(
+    def stream[T](
         self, id: str, name: str, *, after: int = 0, timeout: float | None = None, type: type[T]
     ) -> RunStream[T]: ...
     @overload

@@ -4,10 +4,8 @@ A ParamSpec cannot be followed by the options, and a TypeVarTuple gives a litera
 so `start` has an overload with each. Nothing here has an effect at run time.
 """
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable, Coroutine, Mapping
-from typing import Any, Generic, ParamSpec, Protocol, Required, TypedDict, TypeVar, TypeVarTuple, Unpack, cast, overload
+from typing import Any, Protocol, Required, TypedDict, Unpack, cast, overload
 
 from kvstore.client import Client, SyncClient, SyncTransaction, Transaction
 from kvstore.recipes.bridge import Recipe
@@ -15,16 +13,10 @@ from kvstore.runs.schedules import Overlap
 from kvstore.runs.views import ScheduleInfo
 from kvstore.workflows.definitions import Duration, Workflow
 
-Args = TypeVarTuple("Args")
-P = ParamSpec("P")
-R = TypeVar("R")
-R_co = TypeVar("R_co", covariant=True)
-Async = TypeVar("Async", covariant=True)
-Sync = TypeVar("Sync", covariant=True)
-Later = Coroutine[Any, Any, R]
+type Later[R] = Coroutine[Any, Any, R]
 
 
-class RunId(str, Generic[R_co]):
+class RunId[R](str):
     """For type checkers: a run's id, which knows the type of the result. At run time an id is a plain `str`."""
 
 
@@ -37,43 +29,43 @@ class Options(TypedDict, total=False):
 
 class _Start(Protocol):
     @overload
-    def __call__(
+    def __call__[*Args, R](
         self, workflow: Callable[[*Args], Awaitable[R]], *args: *Args, **options: Unpack[Options]
     ) -> Later[RunId[R]]: ...
     @overload
-    def __call__(self, workflow: Workflow[P, R], /, *args: P.args, **kwargs: P.kwargs) -> Later[RunId[R]]: ...
+    def __call__[**P, R](self, workflow: Workflow[P, R], /, *args: P.args, **kwargs: P.kwargs) -> Later[RunId[R]]: ...
     @overload
     def __call__(self, workflow: str, *args: Any, **options: Unpack[Options]) -> Later[str]: ...
 
 
 class _SyncStart(Protocol):
     @overload
-    def __call__(
+    def __call__[*Args, R](
         self, workflow: Callable[[*Args], Awaitable[R]], *args: *Args, **options: Unpack[Options]
     ) -> RunId[R]: ...
     @overload
-    def __call__(self, workflow: Workflow[P, R], /, *args: P.args, **kwargs: P.kwargs) -> RunId[R]: ...
+    def __call__[**P, R](self, workflow: Workflow[P, R], /, *args: P.args, **kwargs: P.kwargs) -> RunId[R]: ...
     @overload
     def __call__(self, workflow: str, *args: Any, **options: Unpack[Options]) -> str: ...
 
 
 class _StartIn(Protocol):
     @overload
-    def __call__(
+    def __call__[*Args, R](
         self, txn: Transaction, workflow: Callable[[*Args], Awaitable[R]], *args: *Args, **options: Unpack[Options]
     ) -> Later[RunId[R]]: ...
     @overload
-    def __call__(
+    def __call__[*Args, R](
         self, txn: SyncTransaction, workflow: Callable[[*Args], Awaitable[R]], *args: *Args, **options: Unpack[Options]
     ) -> RunId[R]: ...
     @overload
-    def __call__(
+    def __call__[**P, R](
         self, txn: Transaction, workflow: Workflow[P, R], /, *args: P.args, **kwargs: P.kwargs
     ) -> Later[RunId[R]]: ...
     @overload
     def __call__(self, txn: Transaction, workflow: str, *args: Any, **options: Unpack[Options]) -> Later[str]: ...
     @overload
-    def __call__(
+    def __call__[**P, R](
         self, txn: SyncTransaction, workflow: Workflow[P, R], /, *args: P.args, **kwargs: P.kwargs
     ) -> RunId[R]: ...
     @overload
@@ -82,18 +74,18 @@ class _StartIn(Protocol):
 
 class _Result(Protocol):
     @overload
-    def __call__(self, id: RunId[R], timeout: float | None = None) -> Later[R]: ...
+    def __call__[R](self, id: RunId[R], timeout: float | None = None) -> Later[R]: ...
     @overload
-    def __call__(self, id: str, timeout: float | None = None, *, type: type[R]) -> Later[R]: ...
+    def __call__[R](self, id: str, timeout: float | None = None, *, type: type[R]) -> Later[R]: ...
     @overload
     def __call__(self, id: str, timeout: float | None = None, *, type: Any = None) -> Later[Any]: ...
 
 
 class _SyncResult(Protocol):
     @overload
-    def __call__(self, id: RunId[R], timeout: float | None = None) -> R: ...
+    def __call__[R](self, id: RunId[R], timeout: float | None = None) -> R: ...
     @overload
-    def __call__(self, id: str, timeout: float | None = None, *, type: type[R]) -> R: ...
+    def __call__[R](self, id: str, timeout: float | None = None, *, type: type[R]) -> R: ...
     @overload
     def __call__(self, id: str, timeout: float | None = None, *, type: Any = None) -> Any: ...
 
@@ -106,16 +98,16 @@ class ScheduleOptions(TypedDict, total=False):
     tags: Mapping[str, str] | None
 
 
-class _Schedule(Protocol[R_co]):
+class _Schedule[R](Protocol):
     @overload
-    def __call__(
+    def __call__[*Args](
         self, name: str, workflow: Callable[[*Args], Awaitable[Any]], *args: *Args, **options: Unpack[ScheduleOptions]
-    ) -> R_co: ...
+    ) -> R: ...
     @overload
-    def __call__(self, name: str, workflow: str, *args: Any, **options: Unpack[ScheduleOptions]) -> R_co: ...
+    def __call__(self, name: str, workflow: str, *args: Any, **options: Unpack[ScheduleOptions]) -> R: ...
 
 
-class _Method(Protocol[Async, Sync]):
+class _Method[Async, Sync](Protocol):
     @overload
     def __get__(self, recipe: Recipe[Client], owner: type) -> Async: ...
     @overload

@@ -1,7 +1,5 @@
 """What workflow and step code can know about its run."""
 
-from __future__ import annotations
-
 import hashlib
 import logging
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """The exceptions of the workflow library."""
 
-from __future__ import annotations
-
 from kvstore.runs.errors import RunConflict, RunNotFound, ScheduleNotFound, UnreadableRecord
 from kvstore.runs.records import Failure
 

@@ -1,7 +1,5 @@
 """The concurrency and rate limits that a workflow or a step declares."""
 
-from __future__ import annotations
-
 import hashlib
 import inspect
 import math

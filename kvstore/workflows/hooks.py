@@ -4,8 +4,6 @@ Invariant: a hook sees the exceptions that pass through it, but can neither supp
            would otherwise complete without a result, or be retried against its `no_retry`.
 """
 
-from __future__ import annotations
-
 import asyncio
 import inspect
 from collections.abc import AsyncIterator, Callable, Iterator

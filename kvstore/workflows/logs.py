@@ -4,8 +4,6 @@ Invariant: a failure is logged by the worker in which it happens. A replay only 
 Invariant: messages quote ids, names and error texts, so that no formatter lets them begin a line.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections.abc import MutableMapping, Sequence

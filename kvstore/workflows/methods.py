@@ -1,7 +1,5 @@
 """Recognizes the steps and workflows that are defined as methods."""
 
-from __future__ import annotations
-
 import inspect
 from collections.abc import Callable
 from typing import Any, Literal

@@ -1,7 +1,5 @@
 """A worker's Prometheus metrics. Labels are names from the code, never run ids."""
 
-from __future__ import annotations
-
 import enum
 from collections.abc import Callable, Iterable
 

@@ -9,8 +9,6 @@ another workflow for certain only if this process has loaded both.
 Invariant: records keep the classes apart from the module.
 """
 
-from __future__ import annotations
-
 import itertools
 import os
 import sys

@@ -3,14 +3,11 @@
 The changes of one revision arrive in key order: published values first, then the record, then the result.
 """
 
-from __future__ import annotations
-
 import asyncio
 import math
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from functools import partial
-from typing import TypeVar
 
 from kvstore.client import Client, Compacted, InvalidResumeToken
 from kvstore.recipes.tasks import first
@@ -20,7 +17,6 @@ from kvstore.runs.records import FINISHED, Published, Run, decode
 from kvstore.runs.transitions import Stored
 from kvstore.workflows.errors import NotPublished, RunPaused
 
-T = TypeVar("T")
 Ending = tuple[Run, bytes]  # a finished or paused run, and its result if it has one
 
 LOCAL_WAIT_SECONDS = 1.0  # an execution does not notice during a step that its run was deleted or taken over
@@ -57,7 +53,7 @@ async def wait_published(kv: Client, run_id: str, name: str, timeout: float | No
     return (await _within(timeout, read, follow, f"run {run_id!r} did not publish {name!r}")).value
 
 
-async def _within(
+async def _within[T](
     timeout: float | None, read: Callable[[], Awaitable[T | None]], follow: Callable[[], Awaitable[T]], problem: str
 ) -> T:
     if timeout == 0:

@@ -1,12 +1,10 @@
 """`RunStream`: iterates over a run's stream with either client. The waits last through any outage."""
 
-from __future__ import annotations
-
 import asyncio
 import math
 from collections import deque
 from collections.abc import Callable, Sequence
-from typing import Any, Generic, Self, TypeVar
+from typing import Any, Self
 
 from kvstore.client import Client, Found, Page, Watch
 from kvstore.recipes.bridge import Resource
@@ -14,10 +12,8 @@ from kvstore.runs.streams import Change, Follower, Numbered
 from kvstore.runs.views import StreamEvent, event_of
 from kvstore.workflows.errors import STOPPED_BY
 
-T = TypeVar("T")
 
-
-class RunStream(Resource[Any], Generic[T]):
+class RunStream[T](Resource[Any]):
     """From `Workflows.stream`. Read it with `async for` on a Client, and with `for` on a SyncClient, in one task.
 
     Its watch ends with the run, at the end of a `with` block, or when the object is dropped.

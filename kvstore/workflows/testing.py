@@ -1,7 +1,5 @@
 """Gives a step its `current()` when it is called without a worker, as in a unit test."""
 
-from __future__ import annotations
-
 import functools
 import inspect
 import uuid

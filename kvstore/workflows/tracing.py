@@ -4,8 +4,6 @@ Invariant: OpenTelemetry is imported only after the application has imported it,
 Invariant: spans describe what a worker does, and not what workflow code calls, so a replay creates none.
 """
 
-from __future__ import annotations
-
 import functools
 import sys
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """The worker, which executes runs. After losing its lease it abandons them, and joins again under a new id."""
 
-from __future__ import annotations
-
 import asyncio
 import math
 from collections.abc import Callable, Iterable
@@ -11,8 +9,8 @@ from typing import Any
 
 from prometheus_client import CollectorRegistry
 
-from kvstore.client import Client
-from kvstore.recipes.bridge import C, Resource, bridged
+from kvstore.client import Client, SyncClient
+from kvstore.recipes.bridge import Resource, bridged
 from kvstore.recipes.retrier import Retrier
 from kvstore.recipes.tasks import spawn, stop
 from kvstore.runs import queries
@@ -39,7 +37,7 @@ LEASE_SECONDS = 10.0
 SHUTDOWN_SECONDS = 20.0
 
 
-class Worker(Resource[C]):
+class Worker[C: Client | SyncClient](Resource[C]):
     """Executes runs of `workflows` in the background, inside `async with` (Client) or `with` (SyncClient).
 
     At most `concurrency` runs execute at once; those that only wait do not count. If the worker dies, others take over
@@ -207,7 +205,7 @@ def _catalog(workflows: Iterable[Workflow[..., Any]]) -> Catalog:
     return catalog
 
 
-class EagerWorkflows(Workflows[C]):
+class EagerWorkflows[C: Client | SyncClient](Workflows[C]):
     """Eager start: a worker creates a run as its owner, and passes the result to callers in its own process.
 
     This saves the claim, and the reads and the watch of `result`. What the worker cannot do takes the ordinary path.

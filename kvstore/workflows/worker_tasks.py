@@ -1,7 +1,5 @@
 """The log and the timers of a worker's background tasks."""
 
-from __future__ import annotations
-
 import logging
 
 from kvstore.client import Client

@@ -1,7 +1,5 @@
 """Admin requests to a shard's leader from a node that does not lead the shard."""
 
-from __future__ import annotations
-
 import asyncio
 import random
 from functools import partial

@@ -3,8 +3,6 @@
 A table of (before, after, events) gives synthetic routes and members, with one change per row.
 """
 
-from __future__ import annotations
-
 import pytest
 
 from kvstore.admin.event_log import EVENTS_MAX, SHARDS_NAMED_MAX, EventLog, Kind, Level, MemberSeen, key_text

@@ -1,7 +1,5 @@
 """How a shard's leader executes and answers the placement driver's requests. Uses simulated nodes."""
 
-from __future__ import annotations
-
 import asyncio
 from types import SimpleNamespace
 from typing import Any

@@ -1,7 +1,5 @@
 """A real HTTP server on a free port in front of the real `Service`, and a client."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 from collections.abc import AsyncIterator, Callable, Mapping

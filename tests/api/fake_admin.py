@@ -1,7 +1,5 @@
 """Administration without a cluster: it records its calls, and answers with fixed documents."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any
 

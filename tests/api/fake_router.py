@@ -3,8 +3,6 @@
 Tests inject faults with `refuse`, `hold` and `fail`.
 """
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 from collections.abc import Callable, Sequence

@@ -1,7 +1,5 @@
 """An HTTP/1.1 connection on which a test writes its own bytes."""
 
-from __future__ import annotations
-
 import asyncio
 import re
 from collections.abc import AsyncIterator

@@ -3,8 +3,6 @@
 Its state depends only on the seed and on a test's use of `kill`, `split` and `draining`.
 """
 
-from __future__ import annotations
-
 import random
 from typing import Any
 

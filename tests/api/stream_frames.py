@@ -1,9 +1,6 @@
 """Frames of the client stream, and a session that is driven without a socket."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
-from typing import TypeVar
 
 import msgspec
 
@@ -13,8 +10,6 @@ from kvstore.base.limits import FRAME_OPERATIONS_MAX, STREAM_REPLY_BYTES_MAX, Li
 from kvstore.base.metrics import Metrics
 from kvstore.wire.stream import LINEARIZABLE, Hello, Mutate, Read, Reply, Request, Welcome, decode_replies, encode
 from tests.api.fake_router import STAMP_MS, FakeRouter
-
-T = TypeVar("T", bound=Reply)
 
 
 def put(frame: int, key: bytes = b"k", value: bytes = b"v", *, seq: int = 0, session: bytes = b"") -> Mutate:
@@ -62,7 +57,7 @@ class Wire:
     def replies(self) -> Sequence[Reply]:
         return [reply for message in self.messages() for reply in message]
 
-    def one(self, kind: type[T]) -> T:
+    def one[T: Reply](self, kind: type[T]) -> T:
         (reply,) = self.replies()
         assert isinstance(reply, kind), reply
         return reply

@@ -1,7 +1,5 @@
 """Client streams to a real server, as WebSockets and with plain framing."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager

@@ -1,7 +1,5 @@
 """Status and admin endpoints, fatal errors, and request counters."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 from dataclasses import asdict

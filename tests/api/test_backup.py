@@ -1,7 +1,5 @@
 """Shard backup and restore streams, over real HTTP with a fake backend."""
 
-from __future__ import annotations
-
 import asyncio
 import io
 

@@ -1,7 +1,5 @@
 """A backup stream may last as long as it makes progress."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

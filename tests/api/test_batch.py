@@ -1,7 +1,5 @@
 """Atomic batches over REST, in JSON and MessagePack. A fuzzed body is a batch within the limits or is refused."""
 
-from __future__ import annotations
-
 import json
 from typing import Any
 
@@ -173,7 +171,7 @@ def test_whatever_the_body_it_is_a_batch_or_refused(operations: list[Any], junk:
         for kind in ("application/msgpack", "application/json"):
             try:
                 batch = finish(decode_batch(body, kind, LIMITS))
-            except (Invalid, TooLarge):
+            except Invalid, TooLarge:
                 continue
             assert all(0 < len(operation.key) <= 480 for operation in batch)
             assert all(

@@ -1,7 +1,5 @@
 """A request body is understood as its sender meant it, or refused with the cause."""
 
-from __future__ import annotations
-
 import gzip
 
 import msgspec

@@ -1,7 +1,5 @@
 """Foreign pages are refused on every route; the node's own page, allowed origins and programs are served."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import aiohttp

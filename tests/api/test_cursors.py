@@ -1,7 +1,5 @@
 """Pages cover a range exactly once, despite splits and merges. A sorted list of keys is the oracle."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 import pytest

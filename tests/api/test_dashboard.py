@@ -3,8 +3,6 @@
 The tests inspect a real server's response. See test_dashboard_browser for tests in a browser.
 """
 
-from __future__ import annotations
-
 import base64
 import hashlib
 import re

@@ -6,8 +6,6 @@ on any console output or Content-Security-Policy violation.
 Skipped if Chromium or Playwright is missing: see `found`.
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 import shutil

@@ -4,8 +4,6 @@ The tests send raw bytes to the full application. Each request is sent with and 
 router; without one it goes through KeyEndpoint. The responses are compared byte for byte.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Sequence
 

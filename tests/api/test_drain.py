@@ -3,8 +3,6 @@
 The application runs on a socket, with a backend whose responses wait for the test.
 """
 
-from __future__ import annotations
-
 import asyncio
 from typing import Any
 

@@ -3,8 +3,6 @@
 The tests read the stream message by message from a real server with a fake backend.
 """
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 import json

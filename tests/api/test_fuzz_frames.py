@@ -4,8 +4,6 @@ Arbitrary bytes, and frames that are corrupted, truncated, deeply nested or have
 TooLarge and use bounded memory. Valid frames survive a round trip, and decoded frames are within the limits.
 """
 
-from __future__ import annotations
-
 import tracemalloc
 from collections.abc import Callable
 from typing import Any
@@ -95,7 +93,7 @@ def check_mutation(operation: Any) -> None:
 def try_mutations(data: bytes) -> None:
     try:
         operations = ops.decode_mutations(data, LIMITS)
-    except (Invalid, TooLarge):
+    except Invalid, TooLarge:
         return
     assert 0 < len(operations) <= FRAME_OPERATIONS_MAX
     for operation in operations:
@@ -105,7 +103,7 @@ def try_mutations(data: bytes) -> None:
 def try_reads(data: bytes) -> None:
     try:
         operations = ops.decode_reads(data, LIMITS)
-    except (Invalid, TooLarge):
+    except Invalid, TooLarge:
         return
     assert 0 < len(operations) <= FRAME_OPERATIONS_MAX
     for operation in operations:

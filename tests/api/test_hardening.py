@@ -3,8 +3,6 @@
 During or after each test, another client must be served normally.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import gc

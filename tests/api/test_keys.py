@@ -1,7 +1,5 @@
 """Single-key REST requests. Each test checks one guarantee of docs/http.md on a real server with a fake backend."""
 
-from __future__ import annotations
-
 import json
 from hashlib import blake2b
 

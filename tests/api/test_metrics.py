@@ -1,7 +1,5 @@
 """The scrape output of base/metrics.py, parsed back with prometheus_client."""
 
-from __future__ import annotations
-
 import math
 
 import pytest

@@ -1,7 +1,5 @@
 """Clients cannot use up the descriptors that storage, peers and monitoring need."""
 
-from __future__ import annotations
-
 import contextlib
 import resource
 

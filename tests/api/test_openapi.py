@@ -4,8 +4,6 @@ Schemathesis generates valid and invalid requests from the document, with a fixe
 with a fake backend.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 import re
@@ -163,7 +161,7 @@ CROSS_RULES = re.compile(
 def pack(context: SerializationContext, value: Any) -> bytes:
     try:
         return msgspec.msgpack.encode(value)
-    except (OverflowError, TypeError, UnicodeError):  # numbers beyond 64 bits, schemathesis' own markers, surrogates
+    except OverflowError, TypeError, UnicodeError:  # numbers beyond 64 bits, schemathesis' own markers, surrogates
         return msgspec.msgpack.encode(ascii(value))
 
 

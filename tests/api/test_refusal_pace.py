@@ -4,8 +4,6 @@ The rate limiter is first tested alone. The full application then runs at five r
 refuses requests. On every refusal path, reads from the refused connection are delayed, and no others.
 """
 
-from __future__ import annotations
-
 import asyncio
 import time
 

@@ -1,7 +1,5 @@
 """Fuzzes the scanner: it agrees with aiohttp about a request, and never takes part of a body for one."""
 
-from __future__ import annotations
-
 import asyncio
 import random
 from itertools import accumulate, pairwise

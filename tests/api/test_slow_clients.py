@@ -1,7 +1,5 @@
 """A node serves a client whose bytes move slowly, but not one that stops or trickles."""
 
-from __future__ import annotations
-
 import asyncio
 from unittest.mock import Mock
 

@@ -1,7 +1,5 @@
 """The client stream negotiates its framing, and behaves the same in both."""
 
-from __future__ import annotations
-
 import asyncio
 
 import aiohttp

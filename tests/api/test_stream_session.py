@@ -1,7 +1,5 @@
 """The client stream without I/O: bytes in and out, against the fake router. `turn` runs one loop iteration."""
 
-from __future__ import annotations
-
 import asyncio
 
 import msgspec

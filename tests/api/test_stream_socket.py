@@ -1,7 +1,5 @@
 """The client stream on a real WebSocket: handshake, shutdown order, close codes, heartbeats and slow clients."""
 
-from __future__ import annotations
-
 import asyncio
 import base64
 import os

@@ -82,7 +82,7 @@ async def test_no_loss_gives_a_wrong_restore_or_stays_unnamed(encrypted, how):
             reader = ArchiveView(files)
             try:
                 rows = list(merge.records(reader, reader.resolve("shop", time)))
-            except (BackupDamaged, NotEncrypted, NotRestorable):
+            except BackupDamaged, NotEncrypted, NotRestorable:
                 assert time not in listed
             else:
                 assert {row.key.decode(): row.record.value.decode() for row in rows} == truth[time], name

@@ -1,7 +1,5 @@
 """Reads all records of a cluster, to compare it with a restored one."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 from kvstore.backup.piece_files import PieceFile, read_info

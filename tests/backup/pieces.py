@@ -1,7 +1,5 @@
 """Builds backups with arbitrary keys, without a cluster."""
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 import tarfile

@@ -1,7 +1,5 @@
 """Runs kvctl as a subprocess that a test can wait for or kill."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import sys

@@ -4,8 +4,6 @@ A child process exits at its first, second and each later file system change, un
 truncated, altered or built by hand. test_verify covers damage inside pieces, also for tars.
 """
 
-from __future__ import annotations
-
 import io
 import random
 import subprocess

@@ -5,8 +5,6 @@ revision R must hold each key's last write at or below R. It must include everyt
 backup began, and two keys of one group that are always written together must agree.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import os

@@ -1,7 +1,5 @@
 """The output and exit codes of the backup commands, on hand-built folders without a cluster."""
 
-from __future__ import annotations
-
 import gzip
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """The gaps of random ranges, compared with a set of short keys."""
 
-from __future__ import annotations
-
 import itertools
 import random
 

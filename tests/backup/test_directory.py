@@ -1,7 +1,5 @@
 """An interrupted backup resumes from its complete pieces, and an unrelated folder is left untouched."""
 
-from __future__ import annotations
-
 import errno
 import os
 from pathlib import Path

@@ -105,7 +105,7 @@ def test_a_mutated_file_yields_only_a_prefix_and_a_typed_error(edits):
     try:
         for block in decrypt([bytes(mutated)], "a", KEYS):
             read.append(block)  # noqa: PERF402
-    except (BackupDamaged, KeyMismatch):
+    except BackupDamaged, KeyMismatch:
         assert mutated != stored
         assert TEXT.startswith(b"".join(read))
     else:

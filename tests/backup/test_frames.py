@@ -4,8 +4,6 @@ Streams are divided at any point, each byte is flipped, and frames are omitted o
 format.
 """
 
-from __future__ import annotations
-
 import random
 import zlib
 

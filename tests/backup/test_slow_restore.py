@@ -1,7 +1,5 @@
 """A restore over a link that is too slow for the usual time limit of a batch."""
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import asynccontextmanager
 from unittest.mock import AsyncMock, Mock

@@ -3,8 +3,6 @@
 The tests call the replicas of real nodes directly, followers first. Flushes happen only on request.
 """
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

@@ -1,7 +1,5 @@
 """A damaged or altered backup fails to verify, and the error names the file."""
 
-from __future__ import annotations
-
 import random
 import shutil
 import tempfile

@@ -3,8 +3,6 @@
 Invariant: a file's digest is stored only after all of its slow tests have run without a failure.
 """
 
-from __future__ import annotations
-
 import hashlib
 from dataclasses import dataclass
 from pathlib import Path

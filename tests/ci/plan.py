@@ -4,8 +4,6 @@ Invariant: every test file is in a share and in exactly one part, whatever the s
 Invariant: the parts do not depend on the durations, which each part rewrites.
 """
 
-from __future__ import annotations
-
 import argparse
 import re
 import subprocess

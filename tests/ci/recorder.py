@@ -1,7 +1,5 @@
 """The pytest options that `.ci/run` uses to run a batch of a share, and to store durations."""
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Generator
 

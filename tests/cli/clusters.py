@@ -1,7 +1,5 @@
 """Waits for a cluster that kvctl is to inspect, and records the requests that kvctl sends."""
 
-from __future__ import annotations
-
 import json
 import threading
 from collections.abc import Iterator

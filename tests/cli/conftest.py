@@ -1,7 +1,5 @@
 """Runs kvctl against a real three-node cluster on another thread, because commands run their own event loops."""
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable, Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass
@@ -28,7 +26,7 @@ def endpoints_of(cluster: ThreadedCluster) -> str:
     return ",".join(cluster.endpoints)
 
 
-def on_loop(cluster: ThreadedCluster, work: Callable[[LocalCluster], Awaitable[T]]) -> T:
+def on_loop[T](cluster: ThreadedCluster, work: Callable[[LocalCluster], Awaitable[T]]) -> T:
     """Run `work` on the nodes' own thread, where it may touch their internals."""
     return cluster._call(work(cluster._cluster))
 

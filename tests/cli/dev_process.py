@@ -1,7 +1,5 @@
 """`kvstore dev` as a process of its own."""
 
-from __future__ import annotations
-
 import os
 import queue
 import re

@@ -1,7 +1,5 @@
 """A keyspace of its own for each test that rewinds or reads the past."""
 
-from __future__ import annotations
-
 import itertools
 import time
 

@@ -1,7 +1,5 @@
 """Runs kvctl on a pseudo-terminal, to capture its output and send it key presses."""
 
-from __future__ import annotations
-
 import os
 import pty
 import select

@@ -3,8 +3,6 @@
 Short runs against a real cluster are compared with the store's own counters.
 """
 
-from __future__ import annotations
-
 import asyncio
 import random
 

@@ -3,8 +3,6 @@
 The tests use round trips through a real cluster, malformed files, and a client that fails at a chosen frame.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import io

@@ -1,7 +1,5 @@
 """`kvctl check` and the matching finding of `kvctl doctor`, against real nodes."""
 
-from __future__ import annotations
-
 import msgspec
 
 from kvstore.base.shards import keyspace_prefix

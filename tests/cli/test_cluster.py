@@ -1,7 +1,5 @@
 """kvctl's cluster commands, against a real cluster."""
 
-from __future__ import annotations
-
 import json
 import re
 import socket

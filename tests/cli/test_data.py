@@ -1,7 +1,5 @@
 """The output and exit codes of kvctl's key commands, against a real cluster."""
 
-from __future__ import annotations
-
 import socket
 
 import pytest

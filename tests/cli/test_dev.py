@@ -1,7 +1,5 @@
 """`kvstore dev` runs real nodes, reports their exits, and leaves nothing behind."""
 
-from __future__ import annotations
-
 import json
 import os
 import re

@@ -4,8 +4,6 @@ Simulated problems are events in the format of GET /v1/events, built by kvstore/
 in one place.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterator
 from typing import Any

@@ -4,8 +4,6 @@ Several faults are injected at once, because each run samples events for two sec
 produce is injected through the node's environment.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Any

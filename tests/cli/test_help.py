@@ -1,7 +1,5 @@
 """The grouped --help, and what the programs import before they work."""
 
-from __future__ import annotations
-
 import gc
 import subprocess
 import sys

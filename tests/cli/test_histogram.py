@@ -1,7 +1,5 @@
 """The latency histogram of `kvctl bench`, compared with sorted lists of values of every magnitude."""
 
-from __future__ import annotations
-
 import random
 
 from hypothesis import given

@@ -1,7 +1,5 @@
 """The settings and directories of `kvstore serve --processes`."""
 
-from __future__ import annotations
-
 import errno
 import json
 import os

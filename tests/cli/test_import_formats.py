@@ -1,7 +1,5 @@
 """Files import like a clean one however they were saved, or the error names the cause and the line."""
 
-from __future__ import annotations
-
 import base64
 import bz2
 import csv

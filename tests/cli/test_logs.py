@@ -1,7 +1,5 @@
 """Log lines stay readable and parsable, whatever is logged."""
 
-from __future__ import annotations
-
 import io
 import json
 import logging

@@ -1,7 +1,5 @@
 """The output and exit codes of `kvctl ls`, against a real cluster."""
 
-from __future__ import annotations
-
 import shlex
 
 from tests.cli.conftest import Kvctl

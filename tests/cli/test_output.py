@@ -1,7 +1,5 @@
 """Export destinations, and failures of standard streams and arguments."""
 
-from __future__ import annotations
-
 import bz2
 import gzip
 import lzma

@@ -1,7 +1,5 @@
 """kvctl's placement commands, against a real cluster and against canned responses."""
 
-from __future__ import annotations
-
 import asyncio
 from typing import Any
 

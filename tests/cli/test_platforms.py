@@ -1,7 +1,5 @@
 """Runs the programs in subprocesses from which platform-specific modules and calls have been removed."""
 
-from __future__ import annotations
-
 import json
 import os
 import subprocess

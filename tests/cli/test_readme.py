@@ -7,8 +7,6 @@ The cluster uses ports 7001 to 7003 if they are free. Otherwise (during a develo
 ports are substituted in the text.
 """
 
-from __future__ import annotations
-
 import re
 import shutil
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Any bytes survive import and export, and are escaped for a terminal."""
 
-from __future__ import annotations
-
 import msgspec
 import pytest
 from hypothesis import given

@@ -1,7 +1,5 @@
 """What the manual says that a restore and a rewind do to workflows, queues and locks."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

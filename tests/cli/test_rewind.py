@@ -1,7 +1,5 @@
 """`kvctl rewind` from the shards' history, and its decisions."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import itertools

@@ -1,7 +1,5 @@
 """`kvctl rewind --from`. tests/manual/test_deleted_keys.py uses an archive that a follower wrote."""
 
-from __future__ import annotations
-
 import time
 
 import pytest

@@ -1,7 +1,5 @@
 """What a script relies on: exact values in pipes, and exit codes that were checked."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import os

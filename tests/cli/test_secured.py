@@ -1,7 +1,5 @@
 """kvctl and the client against real nodes with TLS and authentication."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 from pathlib import Path

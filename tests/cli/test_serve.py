@@ -1,7 +1,5 @@
 """`kvstore serve` as a real process: its refusals, startup and exit."""
 
-from __future__ import annotations
-
 import errno
 import signal
 import socket

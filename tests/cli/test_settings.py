@@ -1,7 +1,5 @@
 """The precedence of a node's configuration sources. An error names its source."""
 
-from __future__ import annotations
-
 from dataclasses import fields
 from pathlib import Path
 from typing import Any

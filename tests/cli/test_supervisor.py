@@ -1,7 +1,5 @@
 """The supervisor of `kvstore serve --processes`: its policy in simulated time, and three real hosts."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import json

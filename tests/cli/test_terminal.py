@@ -1,7 +1,5 @@
 """kvctl's interactive output appears on a pseudo-terminal, and restores the terminal's state."""
 
-from __future__ import annotations
-
 import re
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """`kvctl workflows schedules` and the schedules of the blocking `Workflows`, with a real cluster and worker."""
 
-from __future__ import annotations
-
 import queue
 
 from kvstore.client import SyncClient

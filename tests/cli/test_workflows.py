@@ -1,7 +1,5 @@
 """`kvctl workflows` and the blocking `Workflows`, with a real cluster and worker."""
 
-from __future__ import annotations
-
 import json
 from dataclasses import dataclass
 

@@ -1,7 +1,5 @@
 """The workloads of `kvctl bench` have the stated key distribution and mix of operations."""
 
-from __future__ import annotations
-
 import itertools
 import math
 import random

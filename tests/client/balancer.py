@@ -1,7 +1,5 @@
 """A load balancer that is the only address a client can reach."""
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 from collections.abc import Iterable

@@ -1,7 +1,5 @@
 """A client of a fake cluster on the virtual loop."""
 
-from __future__ import annotations
-
 import random
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager

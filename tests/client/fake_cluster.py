@@ -5,8 +5,6 @@ Its shards run the real state machine. There is no replication: all nodes see th
 Invariant: `Shard.log` has one row per execution of a mutation, so it reveals duplicate executions.
 """
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 from collections import deque

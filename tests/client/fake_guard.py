@@ -1,7 +1,5 @@
 """TLS and a token check in front of a fake cluster."""
 
-from __future__ import annotations
-
 import ssl
 from datetime import UTC, datetime, timedelta
 from ipaddress import ip_address

@@ -1,7 +1,5 @@
 """Two transports to a fake cluster: in-memory (for the virtual loop), and real WebSockets on a local port."""
 
-from __future__ import annotations
-
 import asyncio
 import ssl
 from collections import deque

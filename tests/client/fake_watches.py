@@ -1,7 +1,5 @@
 """Serves whole-keyspace watches on a fake cluster, from one list of changes."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 import msgspec

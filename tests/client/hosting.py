@@ -1,7 +1,5 @@
 """Runs client programs in other processes, and a fake cluster in another thread."""
 
-from __future__ import annotations
-
 import asyncio
 import concurrent.futures
 import os

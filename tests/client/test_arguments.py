@@ -1,7 +1,5 @@
 """Arguments that are easy to get wrong are refused before anything is written."""
 
-from __future__ import annotations
-
 import asyncio
 import random
 from collections.abc import Callable, Iterator

@@ -1,7 +1,5 @@
 """Tokens and TLS in the client and kvctl, against fake nodes on real ports."""
 
-from __future__ import annotations
-
 import asyncio
 import pickle
 import random

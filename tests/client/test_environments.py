@@ -1,7 +1,5 @@
 """The client across forks, copies, threads, event loops and interpreter shutdown, against a real node."""
 
-from __future__ import annotations
-
 import asyncio
 import copy
 import pickle

@@ -7,8 +7,6 @@ Random callers run in virtual time against a cluster that randomly drops, stalls
 moves leaders, splits and merges shards, and pauses and kills nodes. The cluster's log counts executions.
 """
 
-from __future__ import annotations
-
 import asyncio
 import random
 from collections import Counter

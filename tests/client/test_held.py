@@ -4,8 +4,6 @@ A node that answers late, or never, keeps frames in flight. Each call is made in
 that without holding each would get its own frame.
 """
 
-from __future__ import annotations
-
 import asyncio
 from itertools import pairwise
 

@@ -1,7 +1,5 @@
 """Opening, closing and cancellation leak no resources and do not affect other callers."""
 
-from __future__ import annotations
-
 import asyncio
 import gc
 

@@ -3,8 +3,6 @@
 The tests count each fake node's requests, in virtual time. See test_real_cluster for real clusters.
 """
 
-from __future__ import annotations
-
 import asyncio
 
 from jepsen.sim.loop import simulated

@@ -1,7 +1,5 @@
 """One frame per node, the lone caller's short path, and their fallback to per-shard frames."""
 
-from __future__ import annotations
-
 import asyncio
 import random
 from collections.abc import AsyncIterator

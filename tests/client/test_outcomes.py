@@ -1,7 +1,5 @@
 """Retries by class, exactly once, and the outcome when it is unknown."""
 
-from __future__ import annotations
-
 import asyncio
 import dataclasses
 import random

@@ -4,8 +4,6 @@ The document's tables are parsed and compared with the structs and tables in kvs
 the `msgpack` package and nothing from kvstore.
 """
 
-from __future__ import annotations
-
 import asyncio
 import random
 import re

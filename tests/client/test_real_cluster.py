@@ -1,7 +1,5 @@
 """The client against real in-process nodes: the guide's example programs, unmodified, and a leader crash."""
 
-from __future__ import annotations
-
 import asyncio
 import re
 import sys

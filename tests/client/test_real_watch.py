@@ -1,7 +1,5 @@
 """Watches, TTLs, counters, history and long keys on real nodes."""
 
-from __future__ import annotations
-
 import asyncio
 from concurrent.futures import ThreadPoolExecutor
 

@@ -1,7 +1,5 @@
 """Leader discovery across redirects, elections, splits, merges and membership changes."""
 
-from __future__ import annotations
-
 import asyncio
 
 import msgspec

@@ -1,7 +1,5 @@
 """Table-driven tests of the retry policy."""
 
-from __future__ import annotations
-
 import random
 
 import pytest

@@ -1,7 +1,5 @@
 """The route cache orders routes by (version, term). Tested with tables and a naive reference implementation."""
 
-from __future__ import annotations
-
 from hypothesis import given, settings
 from hypothesis import strategies as st
 

@@ -1,7 +1,5 @@
 """Sequence numbers, the acknowledgement watermark (`low`) and timestamps."""
 
-from __future__ import annotations
-
 import random
 
 from hypothesis import given

@@ -1,7 +1,5 @@
 """Real nodes behind one reachable address."""
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 from collections.abc import AsyncIterator

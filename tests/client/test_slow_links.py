@@ -1,7 +1,5 @@
 """A slow link is not a dead one: the client on a link of limited bandwidth, in virtual time."""
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import asynccontextmanager, suppress
 

@@ -1,7 +1,5 @@
 """The client over real WebSockets on a local port, and the synchronous client with its background thread."""
 
-from __future__ import annotations
-
 import asyncio
 import concurrent.futures
 import re

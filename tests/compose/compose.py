@@ -3,8 +3,6 @@
 Invariant: no other Compose project, port or secret on the machine is affected.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import shutil

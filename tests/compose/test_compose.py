@@ -7,8 +7,6 @@ exactly the acknowledged writes. Prometheus and Grafana are not started (tests/d
 Run with `make compose-test`. The image, kvstore:compose-test, is kept as a cache; everything else is removed.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 import os

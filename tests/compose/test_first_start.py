@@ -5,8 +5,6 @@ address. Prometheus and Grafana start too. If their images are missing, stand-in
 the machine's `prometheus`, and the one for Grafana does nothing.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import re

@@ -4,8 +4,6 @@ Each write uses a unique key and is retried on the next node until it is acknowl
 with exactly these keys and values, whatever the outcome of the failed attempts.
 """
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 import time
@@ -94,5 +92,5 @@ class Writers:
         try:
             async with self._session.put(f"{url}/v1/kv/default/{key}", data=value.encode()) as answer:
                 return answer.status == 200
-        except (TimeoutError, aiohttp.ClientError):
+        except TimeoutError, aiohttp.ClientError:
             return False

@@ -1,7 +1,5 @@
 """Shared fixtures for the crash tests."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 

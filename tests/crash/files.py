@@ -4,8 +4,6 @@ LMDB is copy-on-write, so a value may occur several times in its file, mostly in
 LMDB yet is in the journal next to it. All copies are corrupted.
 """
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import lmdb

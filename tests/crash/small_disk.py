@@ -1,7 +1,5 @@
 """Wraps the harness's small disk so that a test can fill it completely, or is skipped if it cannot be mounted."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import subprocess

@@ -4,8 +4,6 @@ Uses real processes. While the node is stopped, one bit is flipped in every copy
 not flushed between the write and the kill (flushes are at least 5 s apart), so the record is still needed.
 """
 
-from __future__ import annotations
-
 import asyncio
 import time
 from pathlib import Path

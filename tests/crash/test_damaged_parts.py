@@ -3,8 +3,6 @@
 Uses production nodes in this process. A bit is flipped while the node is stopped.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator
 

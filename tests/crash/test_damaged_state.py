@@ -5,8 +5,6 @@ Uses real processes. The test waits for a flush, kills the nodes, flips one bit 
 makes the replica read it.
 """
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -3,8 +3,6 @@
 Uses real processes. Each refusal must be one line on stderr and exit code 2.
 """
 
-from __future__ import annotations
-
 import re
 import shutil
 from pathlib import Path

@@ -4,8 +4,6 @@ to nodes with free space. The node recovers automatically once space is freed.
 Uses real processes on a small ext4 file system, filled by a preallocated file.
 """
 
-from __future__ import annotations
-
 import os
 from pathlib import Path
 

@@ -4,8 +4,6 @@ Tests of fast failover set an election timeout far longer than they wait, so the
 `python -m benchmarks changes` measures the durations.
 """
 
-from __future__ import annotations
-
 import signal
 import time
 from pathlib import Path

@@ -4,8 +4,6 @@ The tests read the metrics and logs of real processes. Gossip runs at five times
 resolved within seconds.
 """
 
-from __future__ import annotations
-
 import asyncio
 import random
 import re
@@ -34,7 +32,7 @@ async def gossip(cluster: ProcessCluster, name: str, kind: str = "members") -> d
     try:
         async with aiohttp.ClientSession() as http, http.get(url, timeout=aiohttp.ClientTimeout(total=2)) as response:
             text = await response.text()
-    except (aiohttp.ClientError, TimeoutError):
+    except aiohttp.ClientError, TimeoutError:
         return {}
     found = re.findall(rf'^kvstore_gossip_{kind}(?:_total)?{{\w+="(\w+)"}} (\S+)$', text, re.MULTILINE)
     return {label: float(number) for label, number in found}

@@ -4,8 +4,6 @@ Goodput and latency depend on the machine: benchmarks/overload.py measures them,
 checks admission control in virtual time.
 """
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

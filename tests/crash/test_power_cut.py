@@ -4,8 +4,6 @@ Three real processes store their data on one small ext4 file system, which is sh
 Like a power cut, this loses unsynced writes. SIGKILL does not, because the kernel keeps a dead process's writes.
 """
 
-from __future__ import annotations
-
 import asyncio
 import random
 from pathlib import Path

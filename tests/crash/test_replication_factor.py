@@ -5,8 +5,6 @@ tolerate two simultaneous node failures, and another keyspace must keep its own 
 a keyspace with several shards, and writers that record acknowledged writes.
 """
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Any
 

@@ -5,8 +5,6 @@ at once, or all three twice. The state is flushed often, so that kills also inte
 timing and CRASH_ROUNDS the number of rounds.
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 import random

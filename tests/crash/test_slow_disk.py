@@ -3,8 +3,6 @@
 Uses real processes. A preloaded library delays the syncs of one of them.
 """
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Iterator
 from pathlib import Path

@@ -4,8 +4,6 @@ Uses production nodes in this process that retain only 64 KiB of log. A gate pau
 the test can corrupt data and stop or kill nodes mid-transfer.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections.abc import AsyncIterator, Awaitable, Callable

@@ -1,7 +1,5 @@
 """The files under deploy/, the metrics that they may name, and the commands that the manual prints for them."""
 
-from __future__ import annotations
-
 import re
 import shutil
 import subprocess

@@ -124,7 +124,9 @@ class Hosts:
             "-r",
             ROOT / "deploy/docker/requirements.lock",
         ]
-        subprocess.run([sys.executable, "-m", "pip", *download, "--only-binary", ":all:"], check=True, timeout=COMMAND_SECONDS)
+        subprocess.run(
+            [sys.executable, "-m", "pip", *download, "--only-binary", ":all:"], check=True, timeout=COMMAND_SECONDS
+        )
         for folder in (source, wheels):
             self.put(WORKSTATION, folder, "/root")
         (block,) = blocks("installing.md", "The package")

@@ -3,8 +3,6 @@
 Invariant: leaving the context stops the process and deletes its data.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 import shutil

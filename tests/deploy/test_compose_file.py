@@ -4,8 +4,6 @@ The file is parsed directly, and resolved by whichever of docker-compose (1.29) 
 Neither needs a Docker engine. tests/compose tests the running containers.
 """
 
-from __future__ import annotations
-
 import os
 import re
 import subprocess

@@ -3,8 +3,6 @@
 The files are parsed and compared. If promtool is installed, it validates the rules, the configuration and a scrape.
 """
 
-from __future__ import annotations
-
 import json
 import re
 import shlex

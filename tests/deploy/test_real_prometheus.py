@@ -5,8 +5,6 @@ injected, observed as an alert, healed and observed to resolve. Faults that cann
 simulated by replacing the node's source of free disk space, its clock or its log commit.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import json

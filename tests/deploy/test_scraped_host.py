@@ -1,7 +1,5 @@
 """The shipped Prometheus configuration scrapes a real host of two processes, over TLS and with a monitor token."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import os

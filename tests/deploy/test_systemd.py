@@ -1,7 +1,5 @@
 """The systemd units are valid and hardened, and their commands exist."""
 
-from __future__ import annotations
-
 import re
 import shutil
 import subprocess

@@ -23,7 +23,7 @@ def wait_serving(address):
         try:
             with GatewayClient(address) as client:
                 return client.call("Range", key=b"ready")
-        except (OSError, Refused):
+        except OSError, Refused:
             if time.monotonic() > deadline:
                 raise
             time.sleep(0.02)

@@ -1,7 +1,5 @@
 """Socket tests run on both event loops, and must not leak tasks or sockets."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Mapping
 

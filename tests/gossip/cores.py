@@ -1,7 +1,5 @@
 """A harness for one gossip core, with helpers for the packets that it receives and sends."""
 
-from __future__ import annotations
-
 import random
 from collections.abc import Sequence
 from dataclasses import dataclass, field

@@ -1,7 +1,5 @@
 """Signed datagrams, and leader hints to put into them."""
 
-from __future__ import annotations
-
 from kvstore.base.shards import keyspace_prefix, keyspace_range
 from kvstore.gossip.authentication import PacketAuthenticator
 from kvstore.gossip.hint import Hint

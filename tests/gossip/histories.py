@@ -1,7 +1,5 @@
 """Generated shard histories of splits, merges, moves and elections, with the hints announced and the final state."""
 
-from __future__ import annotations
-
 import random
 from dataclasses import dataclass, field, replace
 

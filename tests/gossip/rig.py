@@ -3,8 +3,6 @@
 Tests wait for a driver's membership view to change.
 """
 
-from __future__ import annotations
-
 import asyncio
 import random
 import socket

@@ -1,7 +1,5 @@
 """The local health multiplier stays within its bounds and scales times by score + 1."""
 
-from __future__ import annotations
-
 import pytest
 
 from kvstore.gossip.awareness import Awareness

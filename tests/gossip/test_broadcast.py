@@ -3,8 +3,6 @@
 Tested with examples, then with random operations against a plain list as the oracle.
 """
 
-from __future__ import annotations
-
 from hypothesis import given, settings
 from hypothesis import strategies as st
 from msgspec import Raw

@@ -1,7 +1,5 @@
 """The gossip core works over loopback sockets on both event loops, and withstands floods from a non-member."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import random

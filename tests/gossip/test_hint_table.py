@@ -4,8 +4,6 @@ Generated keyspace histories are delivered shuffled, with gaps and duplicates, a
 Arbitrary hints are then checked against the invariants, followed by a few specific cases.
 """
 
-from __future__ import annotations
-
 import random
 from itertools import pairwise
 

@@ -4,8 +4,6 @@ Each core on the simulated network has its own hint table. The bounds are severa
 only a major regression fails.
 """
 
-from __future__ import annotations
-
 import random
 
 import pytest

@@ -3,8 +3,6 @@
 Two or three instances exchange items as the core would, and the tests count the packets' bytes.
 """
 
-from __future__ import annotations
-
 import random
 from collections.abc import Sequence
 

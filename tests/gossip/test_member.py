@@ -3,8 +3,6 @@
 Hypothesis generates updates for only a few nodes, so that ranks often collide. Invalid records come from a table.
 """
 
-from __future__ import annotations
-
 from functools import reduce
 
 import msgspec

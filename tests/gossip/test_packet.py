@@ -3,8 +3,6 @@
 Tested with round trips, one golden packet, and random or corrupted bytes from Hypothesis.
 """
 
-from __future__ import annotations
-
 import msgspec
 import pytest
 from hypothesis import example, given, settings

@@ -3,8 +3,6 @@
 The tests use one core and a fake payload that records its calls.
 """
 
-from __future__ import annotations
-
 import pytest
 from msgspec import Raw
 

@@ -3,8 +3,6 @@
 The peer is a raw WebSocket that completes a real handshake.
 """
 
-from __future__ import annotations
-
 import socket
 from collections.abc import AsyncIterator, Iterator
 from contextlib import asynccontextmanager, contextmanager

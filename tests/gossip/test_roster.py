@@ -3,8 +3,6 @@
 The tests use seeded rosters, and track separately which members were probed in the round.
 """
 
-from __future__ import annotations
-
 import random
 from collections import Counter
 

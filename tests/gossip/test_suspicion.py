@@ -3,8 +3,6 @@
 Tested with a table, whose first rows evaluate the formula in Lifeguard 4.2, then with one suspicion step by step.
 """
 
-from __future__ import annotations
-
 import pytest
 
 from kvstore.gossip.settings import GossipSettings

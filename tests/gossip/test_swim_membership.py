@@ -3,8 +3,6 @@
 The tests feed hand-written updates to one core, and derive timings from the settings.
 """
 
-from __future__ import annotations
-
 import msgspec
 import pytest
 

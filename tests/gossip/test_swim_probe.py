@@ -3,8 +3,6 @@
 The tests feed hand-written packets to one core, and derive timings from the settings.
 """
 
-from __future__ import annotations
-
 import pytest
 
 from kvstore.gossip.packet import Ack, Nack, Ping, PingRequest

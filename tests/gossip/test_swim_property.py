@@ -3,8 +3,6 @@
 Hypothesis drives individual cores, without a network.
 """
 
-from __future__ import annotations
-
 import random
 from typing import Any
 

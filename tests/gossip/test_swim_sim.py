@@ -3,8 +3,6 @@
 The tests inject faults into a seeded world (world.py), heal it, and check every node's view against the true state.
 """
 
-from __future__ import annotations
-
 import os
 import random
 import subprocess

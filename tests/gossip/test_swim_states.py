@@ -4,8 +4,6 @@ The tables cover the full product, with a fresh core for each row. Expected resu
 the implementation.
 """
 
-from __future__ import annotations
-
 import itertools
 
 import pytest

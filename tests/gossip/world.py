@@ -5,8 +5,6 @@ Invariant: a node is called only when a packet arrives or its timer is due. A pa
            packets wait in a buffer the size of a socket's.
 """
 
-from __future__ import annotations
-
 import hashlib
 import heapq
 import random

@@ -1,7 +1,5 @@
 """A simulated single node whose flushed records a test damages, and makes readable again."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 

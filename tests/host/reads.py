@@ -1,7 +1,5 @@
 """Sends reads to simulated hosts, and observes or drops the messages that confirm them."""
 
-from __future__ import annotations
-
 import asyncio
 from collections import Counter
 from collections.abc import Iterator

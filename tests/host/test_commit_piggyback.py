@@ -3,8 +3,6 @@
 Hosts run on virtual time. The tests count their messages and check when followers apply.
 """
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

@@ -1,7 +1,5 @@
 """Flushes on simulated hosts, with damaged disks or concurrent activity."""
 
-from __future__ import annotations
-
 import asyncio
 from typing import Any
 

@@ -3,8 +3,6 @@
 Real hosts run on in-memory disks, whose commit latency is raised while clients write.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator, Callable, Collection
 from contextlib import asynccontextmanager

@@ -3,8 +3,6 @@
 Hosts run on virtual time. The election timeout is 300 to 600 ms, and a group hibernates after 900 ms without work.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections import Counter
 

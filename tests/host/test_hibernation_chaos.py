@@ -5,8 +5,6 @@ replicas and are partitioned, also one way or from one peer. After healing, ever
 election's time, hold every acknowledged write, and hibernate again.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 

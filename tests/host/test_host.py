@@ -1,7 +1,5 @@
 """Request outcomes on simulated hosts under leader changes, resource limits and membership changes."""
 
-from __future__ import annotations
-
 import asyncio
 import gc
 from typing import Any, Never

@@ -3,8 +3,6 @@
 Simulated hosts have a tiny bound, and the tests count the operations around HostCore.apply.
 """
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 

@@ -1,7 +1,5 @@
 """Peer liveness tracking and campaign order, tested with tables and without hosts."""
 
-from __future__ import annotations
-
 import random
 
 import pytest

@@ -1,7 +1,5 @@
 """Held proposals and standby followers, on whole hosts in virtual time."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

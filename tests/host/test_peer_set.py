@@ -3,8 +3,6 @@
 Random histories of descriptor changes are compared with a full recount.
 """
 
-from __future__ import annotations
-
 import random
 from dataclasses import dataclass
 

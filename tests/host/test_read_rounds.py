@@ -3,8 +3,6 @@
 Hosts run on virtual time. The tests count their messages, or drop those to one host.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Collection, Iterable, Iterator
 from contextlib import contextmanager

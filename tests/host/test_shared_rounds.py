@@ -3,8 +3,6 @@
 Hosts with extra groups run on virtual time. The tests count their messages, or drop those to one host.
 """
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

@@ -1,7 +1,5 @@
 """Heartbeats that wait behind a large message cause no election, for a bounded time."""
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 from contextlib import ExitStack

@@ -3,8 +3,6 @@
 The stream is throttled to last several seconds of virtual time, during which the test triggers other events.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections import Counter
 from collections.abc import Callable

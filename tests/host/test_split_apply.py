@@ -4,8 +4,6 @@ No replica is created twice, no vote is forgotten, and no two replicas on a node
 up one scenario on virtual time, by dropping one group's messages to a node.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator
 

@@ -1,7 +1,5 @@
 """A reader that stops reading its piece keeps LMDB from reusing pages, and must not fill the disk with them."""
 
-from __future__ import annotations
-
 from functools import partial
 
 import pytest

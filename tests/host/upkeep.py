@@ -1,7 +1,5 @@
 """Gives simulated hosts their settings and leaderships, flushes them, and checks when keys expire."""
 
-from __future__ import annotations
-
 import asyncio
 
 from kvstore.admin.retention import Retention

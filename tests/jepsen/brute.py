@@ -4,8 +4,6 @@ It tries every order and every subset of the unknown operations, without memoisa
 only the models' `initial` and `step` with the real checker.
 """
 
-from __future__ import annotations
-
 import random
 from collections.abc import Callable, Sequence
 

@@ -1,7 +1,5 @@
 """Nodes and links that only record what a nemesis does to them."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any

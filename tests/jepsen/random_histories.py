@@ -1,7 +1,5 @@
 """Tiny random histories of each model, recorded from a made-up object."""
 
-from __future__ import annotations
-
 import random
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """Histories from a list of steps, and a workload's verdict on them."""
 
-from __future__ import annotations
-
 import random
 from collections.abc import Iterable
 from typing import Any

@@ -1,7 +1,5 @@
 """Short simulations, and scenarios on a simulated cluster."""
 
-from __future__ import annotations
-
 import asyncio
 import dataclasses
 import random

@@ -8,8 +8,6 @@ the end all nodes agree and leave no gap.
 Each run prints a new seed. KVSTORE_TEST_SEED=N repeats its order.
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 import random

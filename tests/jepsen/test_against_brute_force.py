@@ -5,8 +5,6 @@ thousands of tiny seeded histories per model. They are recorded from a simulated
 responses, and some have one result changed. Both verdicts must occur often, or the comparison proves nothing.
 """
 
-from __future__ import annotations
-
 import random
 from collections import Counter
 

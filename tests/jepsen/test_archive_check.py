@@ -1,7 +1,5 @@
 """Each rule of the `archive` workload's checker, on small examples."""
 
-from __future__ import annotations
-
 import random
 
 import pytest

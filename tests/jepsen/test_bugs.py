@@ -4,8 +4,6 @@ Each test replays the excerpt of a seed that last exposed its bug (jepsen/bugs/h
 seed stale. The test then fails at once, because a search can take minutes and would be repeated by every later run.
 """
 
-from __future__ import annotations
-
 import dataclasses
 
 import msgspec

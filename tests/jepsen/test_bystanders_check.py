@@ -1,7 +1,5 @@
 """The `bystanders` checker reports each kind of harm, and excuses only what the manual excuses."""
 
-from __future__ import annotations
-
 import asyncio
 import random
 

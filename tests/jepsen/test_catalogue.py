@@ -1,7 +1,5 @@
 """Both injectors, `--help` and the manual agree with the fault catalogue; partitions have the stated shapes."""
 
-from __future__ import annotations
-
 import random
 from pathlib import Path
 

@@ -3,8 +3,6 @@
 The command runs in-process through click's runner, and once as a subprocess.
 """
 
-from __future__ import annotations
-
 import json
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """The store survives copies, rollbacks and emptied directories, and these faults leave a seed's other choices alone."""
 
-from __future__ import annotations
-
 import dataclasses
 import random
 

@@ -4,8 +4,6 @@ Generated histories with one wrong result are shrunk, and the outcome is verifie
 test the wording.
 """
 
-from __future__ import annotations
-
 import itertools
 import random
 

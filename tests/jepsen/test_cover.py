@@ -1,7 +1,5 @@
 """The checker reports gaps and overlaps between shards, and nothing else."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

@@ -1,7 +1,5 @@
 """The page maps agree with LMDB and the journal, each damage does what it says, and a campaign judges its rounds."""
 
-from __future__ import annotations
-
 import random
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """The `etcd` checker accepts a correct history, and reports it once any one observation is falsified."""
 
-from __future__ import annotations
-
 import pytest
 
 from jepsen.workloads.etcd_check import OBJECTS, ROOT

@@ -1,7 +1,5 @@
 """For any seed, every requested fault is injected before one repeats, and an impossible fault blocks no other."""
 
-from __future__ import annotations
-
 import random
 from types import SimpleNamespace
 

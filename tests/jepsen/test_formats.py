@@ -3,8 +3,6 @@
 The tests use short texts in every format, and truncate one history at every byte.
 """
 
-from __future__ import annotations
-
 import io
 from pathlib import Path
 

@@ -4,8 +4,6 @@ Each anomaly has a scripted history. Random histories, both strictly serializabl
 brute-force search over all orders of whole transactions.
 """
 
-from __future__ import annotations
-
 import random
 from collections import Counter
 from dataclasses import replace

@@ -3,8 +3,6 @@
 The tests use tables of steps and short scripted histories.
 """
 
-from __future__ import annotations
-
 import pytest
 
 from jepsen.checker.history import Event, History, Operation, Outcome, Value, pair

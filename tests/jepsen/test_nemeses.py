@@ -3,8 +3,6 @@
 The cluster is a stub that tracks which nodes run. The damaged files are real.
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 import random

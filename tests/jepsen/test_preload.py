@@ -1,7 +1,5 @@
 """The preloaded library shifts only the wall clock of a running process, and delays or fails its syncs."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

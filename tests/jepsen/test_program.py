@@ -1,7 +1,5 @@
 """`jepsen.simulate`, used as an application's tests would use it."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import random

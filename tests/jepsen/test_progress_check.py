@@ -3,8 +3,6 @@
 The histories are scripted: n3 is faulty from second 0, and shard 2 is the only shard.
 """
 
-from __future__ import annotations
-
 import random
 
 import pytest

@@ -1,7 +1,5 @@
 """A run fails if the healed cluster does not serve again, whatever its clients saw."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from types import SimpleNamespace, TracebackType
 from typing import Any, Self

@@ -4,8 +4,6 @@ Python's HTML parser parses the page. If Chromium is installed, it also runs the
 resulting DOM.
 """
 
-from __future__ import annotations
-
 import json
 import re
 import shutil

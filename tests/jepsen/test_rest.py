@@ -3,8 +3,6 @@
 A failed compare-and-set returns the current value. A small HTTP server sends scripted responses or disconnects.
 """
 
-from __future__ import annotations
-
 import random
 from collections.abc import AsyncIterator
 from dataclasses import dataclass, field

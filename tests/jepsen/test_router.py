@@ -3,8 +3,6 @@
 The router runs in a thread with its own network namespace. Sockets created in the nodes' namespaces stand in for nodes.
 """
 
-from __future__ import annotations
-
 import asyncio
 import random
 import socket

@@ -1,7 +1,5 @@
 """A short run on real processes gives a verdict, records what happened, and reports failures."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import random

@@ -1,7 +1,5 @@
 """A run's report links to all its files, shows failures and outages, and escapes text."""
 
-from __future__ import annotations
-
 import random
 from pathlib import Path
 from typing import Any

@@ -1,7 +1,5 @@
 """The set checker's classification of elements, tested with a table of small histories with one fault each."""
 
-from __future__ import annotations
-
 import pytest
 
 from jepsen.checker.history import Event, History, Value, pair

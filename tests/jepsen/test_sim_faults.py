@@ -3,8 +3,6 @@
 The cluster has no delay or loss. The test, not a seed, chooses when and where each fault is injected.
 """
 
-from __future__ import annotations
-
 import asyncio
 import random
 

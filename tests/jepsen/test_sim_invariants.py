@@ -1,7 +1,5 @@
 """The simulation's invariant checker reports each invariant that a test deliberately breaks."""
 
-from __future__ import annotations
-
 import asyncio
 import dataclasses
 from collections.abc import Awaitable, Callable

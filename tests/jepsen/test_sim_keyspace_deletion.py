@@ -1,7 +1,5 @@
 """Keyspace deletion on simulated nodes, racing with founding, splits, merges, moves and crashes chosen by a seed."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import dataclasses

@@ -1,7 +1,5 @@
 """A keyspace is never reported as missing while a restarted cluster replays its logs."""
 
-from __future__ import annotations
-
 import asyncio
 import dataclasses
 import random

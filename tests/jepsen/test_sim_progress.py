@@ -1,7 +1,5 @@
 """Permanent faults in simulation: they touch only their node, a sound store passes, and a broken one is reported."""
 
-from __future__ import annotations
-
 import asyncio
 import random
 import re

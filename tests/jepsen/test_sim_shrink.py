@@ -3,8 +3,6 @@
 A predicate decides which plans fail, in place of a simulation, so the smallest failing plan is known.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 import pytest

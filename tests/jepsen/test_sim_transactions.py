@@ -1,7 +1,5 @@
 """The cross-shard workloads exercise two-phase commits, and a run fails if their state is left behind."""
 
-from __future__ import annotations
-
 import random
 from collections import Counter
 

@@ -3,8 +3,6 @@
 test_bugs shows that the simulation finds bugs.
 """
 
-from __future__ import annotations
-
 import dataclasses
 import gc
 import hashlib

@@ -4,8 +4,6 @@ An echo server in this process and a dialer in a child process stand in for node
 distinguish. This process is also the client.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import random

@@ -1,7 +1,5 @@
 """The checkers of the cross-shard workloads accept legal histories and name the violation in others."""
 
-from __future__ import annotations
-
 import asyncio
 from pathlib import Path
 from typing import Any

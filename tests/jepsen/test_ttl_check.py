@@ -1,7 +1,5 @@
 """The TTL checker accepts correct histories and names the violation in each incorrect one. Times are milliseconds."""
 
-from __future__ import annotations
-
 import dataclasses
 from typing import Any
 

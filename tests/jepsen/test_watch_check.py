@@ -1,7 +1,5 @@
 """The watch checker accepts correct histories and names the violation in each incorrect one."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

@@ -1,7 +1,5 @@
 """Each workload's own checks reject a history with one anomaly, and accept the same history without it."""
 
-from __future__ import annotations
-
 import random
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Runs the code blocks of a page against `kvstore dev`, and compares their output with the page."""
 
-from __future__ import annotations
-
 import os
 import re
 import subprocess

@@ -1,7 +1,5 @@
 """The runbook "Keys were deleted" works as printed, on a cluster with TLS and tokens."""
 
-from __future__ import annotations
-
 import pty
 import subprocess
 import time

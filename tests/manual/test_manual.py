@@ -1,7 +1,5 @@
 """The generated pages match the code, every page is listed, and the site builds without warnings."""
 
-from __future__ import annotations
-
 import importlib.util
 import re
 import subprocess

@@ -1,7 +1,5 @@
 """Every command, option, route, metric, make target and file that the manual names exists."""
 
-from __future__ import annotations
-
 import re
 import shlex
 from collections.abc import Iterator

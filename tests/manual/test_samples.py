@@ -1,7 +1,5 @@
 """The manual's samples run against a `kvstore dev` cluster and print the documented output."""
 
-from __future__ import annotations
-
 import shutil
 from pathlib import Path
 

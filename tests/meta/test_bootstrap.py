@@ -4,8 +4,6 @@ There is no network: requests are answered directly from the other nodes' memory
 identity.
 """
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 import random

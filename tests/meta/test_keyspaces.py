@@ -3,8 +3,6 @@
 Cluster views test the placement, and simulated nodes with real hosts test the creation.
 """
 
-from __future__ import annotations
-
 import asyncio
 from dataclasses import replace
 from typing import Any

@@ -1,7 +1,5 @@
 """The member list combines the membership records with the state from gossip, and neither hides the other."""
 
-from __future__ import annotations
-
 import pytest
 
 from kvstore.gossip.events import MemberView

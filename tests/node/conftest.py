@@ -1,7 +1,5 @@
 """Shared fixtures for the node tests, which run on uvloop as production nodes do."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator, Callable
 from functools import partialmethod

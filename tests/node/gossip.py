@@ -1,7 +1,5 @@
 """Fast gossip, and what the nodes believe about each other."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from kvstore.gossip.member import MemberState

@@ -1,7 +1,5 @@
 """Creates and lists keyspaces through the administration of a node."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from kvstore.base.errors import KVError

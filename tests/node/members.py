@@ -1,7 +1,5 @@
 """Waits for changes of membership, and loses data directories."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Writers that remember what was acknowledged while nodes restart."""
 
-from __future__ import annotations
-
 import asyncio
 
 from kvstore.base.errors import KVError

@@ -1,7 +1,5 @@
 """Waits until all nodes have the same routes."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from kvstore.base.limits import STREAM_PROTOCOL

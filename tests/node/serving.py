@@ -1,7 +1,5 @@
 """Starts single nodes in the test process, and builds the URLs of their routes."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Writers that remember what was acknowledged while shards split and merge."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import aiohttp

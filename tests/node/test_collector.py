@@ -1,7 +1,5 @@
 """Full garbage collections run often, unless they are slow."""
 
-from __future__ import annotations
-
 import asyncio
 import gc
 import weakref

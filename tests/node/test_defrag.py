@@ -1,7 +1,5 @@
 """Deleting keys ends DISK_FULL, and defragmentation shrinks the files of a serving cluster."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import threading

@@ -1,7 +1,5 @@
 """A copy of a node's directory neither runs beside its original nor displaces it, and a directory can still move."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import shutil

@@ -1,7 +1,5 @@
 """An in-process cluster leaks no resources and is available as a pytest fixture."""
 
-from __future__ import annotations
-
 import asyncio
 import gc
 import os

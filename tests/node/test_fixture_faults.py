@@ -1,7 +1,5 @@
 """Partitions and pauses of an in-process cluster."""
 
-from __future__ import annotations
-
 import asyncio
 import ssl
 from pathlib import Path

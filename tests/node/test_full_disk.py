@@ -3,8 +3,6 @@
 The files of a killed node are copied to a small file system, where the reserve file is the only reclaimable space.
 """
 
-from __future__ import annotations
-
 import asyncio
 import shutil
 from pathlib import Path

@@ -4,8 +4,6 @@ Changing the secret or an address loses no member. Real nodes run in this proces
 speed.
 """
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import AsyncExitStack
 from pathlib import Path

@@ -1,7 +1,5 @@
 """An idle real cluster hibernates without affecting clients, even when a hibernating leader's node dies."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

@@ -1,7 +1,5 @@
 """End-to-end REST tests on real nodes: routing of any key through any node, conditions, retries and administration."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Iterator
 from typing import Any

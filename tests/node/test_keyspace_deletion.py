@@ -1,7 +1,5 @@
 """Keyspace deletion on real nodes. Races with crashes are in tests/jepsen/test_sim_keyspace_deletion.py."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -3,8 +3,6 @@
 Uses clients of two keyspaces, REST requests to nodes other than the creator, and nodes that are down during creation.
 """
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

@@ -1,7 +1,5 @@
 """Which files are set aside, and which copies may be deleted."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

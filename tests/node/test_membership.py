@@ -1,7 +1,5 @@
 """Tests bootstrap, joins and removals while the cluster serves, nodes without replicas, and peer connections."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 

@@ -4,8 +4,6 @@ As in test_split, writers record acknowledged writes while a reader scans repeat
 are requested through the REST API of any node.
 """
 
-from __future__ import annotations
-
 import asyncio
 from typing import Any
 

@@ -4,8 +4,6 @@ The clients learn routes only from the replies to their operations. Each starts 
 splits, merges and moves. A connector records what they send.
 """
 
-from __future__ import annotations
-
 import msgspec
 import pytest
 

@@ -4,8 +4,6 @@ Uses production nodes patched to drop all Raft messages to and from one of them.
 can detect the partition.
 """
 
-from __future__ import annotations
-
 import asyncio
 from typing import Any
 

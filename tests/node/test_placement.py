@@ -1,7 +1,5 @@
 """Tests the placement driver on real nodes: a node joins, is drained or is lost, and the driver's own node dies."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from collections import Counter

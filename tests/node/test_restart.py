@@ -3,8 +3,6 @@
 Uses production nodes in this process (LMDB, fsync, HTTP) and a client that generates load while nodes go down.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 

@@ -1,8 +1,6 @@
 """Tests routes on real nodes: every node knows all routes and members, a change completes a long poll, and a client
 keeps working after all of its initial endpoints are gone."""
 
-from __future__ import annotations
-
 import asyncio
 from functools import partial
 from typing import Any

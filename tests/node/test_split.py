@@ -3,8 +3,6 @@
 Writers record acknowledged writes while a reader scans repeatedly. Splits are requested through the REST API.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import random

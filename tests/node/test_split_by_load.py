@@ -3,8 +3,6 @@
 Clients follow a chosen key distribution, and a low `split_load` makes the placement driver act.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import random

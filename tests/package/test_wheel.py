@@ -3,8 +3,6 @@
 The commands of docs/installing.md build it from a copy of the sources, and install it into an empty environment.
 """
 
-from __future__ import annotations
-
 import os
 import shutil
 import subprocess

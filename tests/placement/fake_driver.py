@@ -1,7 +1,5 @@
 """The real placement driver, with scripted shard leaders."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Sequence
 from typing import Any

@@ -3,8 +3,6 @@
 "restless" counts moves after convergence and must be 0.
 """
 
-from __future__ import annotations
-
 import random
 import time
 from collections import Counter

@@ -1,7 +1,5 @@
 """Stands in for gossip beside the placement services of simulated hosts."""
 
-from __future__ import annotations
-
 from kvstore.base.ids import META_SHARD
 from kvstore.gossip.events import MemberView
 from kvstore.gossip.member import Member as GossipMember

@@ -1,7 +1,5 @@
 """The balance schedulers on small views: what moves, what stays, and that no scheduler undoes another's work."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from typing import Any
 

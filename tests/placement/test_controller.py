@@ -1,7 +1,5 @@
 """The operator controller: step completion from the view, timeouts, refusals, cancellation, cooldowns and safety."""
 
-from __future__ import annotations
-
 import random
 from dataclasses import replace
 from typing import Any

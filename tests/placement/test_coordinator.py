@@ -3,8 +3,6 @@
 The meta leader passes removals to gossip. The coordinator's host, gossip and admin service are stubs.
 """
 
-from __future__ import annotations
-
 import asyncio
 import random
 from collections.abc import AsyncIterator

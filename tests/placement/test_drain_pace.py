@@ -1,7 +1,5 @@
 """Table test of a drain's estimated time left, given samples of (time, amount remaining)."""
 
-from __future__ import annotations
-
 import pytest
 
 from kvstore.placement.drain_pace import WINDOW_SECONDS, DrainPace

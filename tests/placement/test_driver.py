@@ -3,8 +3,6 @@
 `Leaders` stands in for the cluster. It executes each request immediately or not at all, and reports as nodes do.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator
 

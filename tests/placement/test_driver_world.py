@@ -4,8 +4,6 @@ The driver is recreated whenever the meta leader changes, which can interrupt an
 every acknowledged write must be readable at the end.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from collections import Counter

@@ -3,8 +3,6 @@
 The drivers run against scripted leaders (fake_driver.py), and share a dictionary as the meta group's records.
 """
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

@@ -3,8 +3,6 @@
 Small cluster views test the rules, and model clusters (paper_cluster.py) test convergence.
 """
 
-from __future__ import annotations
-
 import random
 from dataclasses import replace
 from itertools import pairwise

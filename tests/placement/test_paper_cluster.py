@@ -1,7 +1,5 @@
 """On model clusters, balancing converges in close to the minimum number of moves, and then moves nothing."""
 
-from __future__ import annotations
-
 import random
 from dataclasses import replace
 

@@ -1,7 +1,5 @@
 """Table tests of repair, drain and spread: each row gives a view and the expected steps."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from typing import Any
 

@@ -4,8 +4,6 @@ Tests `gone` with a table and the collector with stub replicas. With simulated n
 peers and can reach only the placement driver.
 """
 
-from __future__ import annotations
-
 import asyncio
 from dataclasses import dataclass, field, replace
 from types import SimpleNamespace

@@ -1,7 +1,5 @@
 """Reports of simulated nodes: what is sent, when, and that loads are smoothed."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

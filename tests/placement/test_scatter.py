@@ -4,8 +4,6 @@ Also covers what delays a scatter. Uses small views whose plans are applied imme
 scripted leaders.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Collection
 from typing import Any

@@ -3,8 +3,6 @@
 Gossip, the records and report delivery are stubs; the hosts and their groups are real.
 """
 
-from __future__ import annotations
-
 import asyncio
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Automatic shard sizes: early splits, growth, merges without flapping, and explicit settings."""
 
-from __future__ import annotations
-
 import random
 from dataclasses import replace
 

@@ -1,7 +1,5 @@
 """Several nodes per host: replicas stay apart, and the nodes of a host share its work."""
 
-from __future__ import annotations
-
 import random
 
 import pytest

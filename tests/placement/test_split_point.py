@@ -3,8 +3,6 @@
 Random keys are compared with a count over all legal split points.
 """
 
-from __future__ import annotations
-
 import asyncio
 import random
 from types import SimpleNamespace

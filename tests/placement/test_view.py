@@ -1,7 +1,5 @@
 """Checks the view's indexes against a naive count after random changes, and shares and crowding on small cases."""
 
-from __future__ import annotations
-
 import random
 from collections import Counter
 from dataclasses import replace

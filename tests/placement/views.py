@@ -1,7 +1,5 @@
 """Cluster views in one line, for tables: nodes are letters, the first voter leads."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 from kvstore.meta.settings import DEFAULTS, Thresholds

@@ -1,7 +1,5 @@
 """A single replica driven by scripted messages, for testing individual responses."""
 
-from __future__ import annotations
-
 import random
 from collections.abc import Sequence
 from dataclasses import fields

@@ -14,8 +14,6 @@ a comment.
   counts as one log entry.
 """
 
-from __future__ import annotations
-
 import os
 from dataclasses import dataclass
 from pathlib import Path

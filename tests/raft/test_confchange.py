@@ -4,8 +4,6 @@ Checks the recorded cases, random changes against a role-based reference impleme
 consecutive configurations.
 """
 
-from __future__ import annotations
-
 import random
 from itertools import chain, combinations
 from pathlib import Path

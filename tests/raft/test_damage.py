@@ -3,8 +3,6 @@
 Uses scripted messages (lone.py). The transcript is data/damaged.txt.
 """
 
-from __future__ import annotations
-
 import pytest
 
 from raft import (

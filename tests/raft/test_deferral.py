@@ -1,7 +1,5 @@
 """A busy leader batches the followers' work that no commit waits for. Uses a leader with scripted peers."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 import pytest

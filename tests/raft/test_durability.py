@@ -3,8 +3,6 @@
 Thesis: 3.8 (state to persist before responding), 10.2.1.
 """
 
-from __future__ import annotations
-
 import random
 
 import pytest

@@ -3,8 +3,6 @@
 Uses scripted messages (lone.py). The transcript is data/hibernate.txt.
 """
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

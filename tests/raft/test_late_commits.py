@@ -1,7 +1,5 @@
 """The commit index is piggybacked unless it is requested or awaited. Uses a leader with scripted peers."""
 
-from __future__ import annotations
-
 from raft import Message, MessageType
 
 from .lone import Lone, only

@@ -6,8 +6,6 @@ simulation covers clock drift.
 Thesis: 6.4.1. With an election timeout of 10 ticks of 50 ms, a lease lasts 400 ms.
 """
 
-from __future__ import annotations
-
 import random
 
 import pytest

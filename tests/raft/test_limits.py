@@ -1,7 +1,5 @@
 """Every queue is bounded. A full one rejects or waits, but never blocks forever. Sizes are payload bytes."""
 
-from __future__ import annotations
-
 import random
 
 import pytest

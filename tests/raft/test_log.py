@@ -3,8 +3,6 @@
 Compares random operations on a lagging disk with a list model, plus edge cases. Paper: 5.3. Thesis: 10.2.1.
 """
 
-from __future__ import annotations
-
 import random
 
 import pytest

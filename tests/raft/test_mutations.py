@@ -4,8 +4,6 @@ A passing simulation might lack a check or never reach the bug. Each mutation (s
 within a bounded number of seeds, on a seed that passes without it. `python -m tests.raft.sim --judge` prints the table.
 """
 
-from __future__ import annotations
-
 import pytest
 
 import raft.election

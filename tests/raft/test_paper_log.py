@@ -3,8 +3,6 @@
 Uses one replica with scripted messages (lone.py). Multi-replica transcripts are in data/.
 """
 
-from __future__ import annotations
-
 import pytest
 
 from raft import Message, MessageType, NotLeader, Role

@@ -3,8 +3,6 @@
 Uses one replica with scripted messages (lone.py). Multi-replica transcripts are in data/.
 """
 
-from __future__ import annotations
-
 from raft import EntryKind, MessageType, Role, SnapshotMeta, decode_change
 from raft.types import ConfChange, ConfChangeKind, ConfChangeSingle, ConfState
 

@@ -1,7 +1,5 @@
 """Checks quorum calculations against recorded cases and, on random cases, a naive reference implementation."""
 
-from __future__ import annotations
-
 import random
 from itertools import chain, combinations
 from pathlib import Path

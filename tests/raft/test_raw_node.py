@@ -3,8 +3,6 @@
 Uses scripted messages (lone.py). The transcripts in data/ cover normal operation.
 """
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

@@ -5,8 +5,6 @@ prints its replay command. Any change to the random draws changes what a seed do
 bug is a mutation that reintroduces it (sim/mutations.py), not a seed.
 """
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

@@ -4,8 +4,6 @@ Uses scripted messages (lone.py). For the follower side, see test_durability.py 
 transcripts are data/snapshot*.txt.
 """
 
-from __future__ import annotations
-
 import pytest
 
 from raft import (

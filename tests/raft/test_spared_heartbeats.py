@@ -1,7 +1,5 @@
 """Heartbeats are skipped only when redundant. Uses a leader with scripted peers."""
 
-from __future__ import annotations
-
 from raft import MessageType
 
 from .lone import Lone, only

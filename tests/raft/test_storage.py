@@ -1,7 +1,5 @@
 """Checks MemoryLog's writes and its LogReader contract against a list model."""
 
-from __future__ import annotations
-
 import random
 
 import pytest

@@ -3,8 +3,6 @@
 Uses single replicas with scripted messages. Two replicas represent two groups on one node.
 """
 
-from __future__ import annotations
-
 import random
 from collections.abc import Callable
 

@@ -3,8 +3,6 @@
 Each file in data/ is one scenario. After a change, run `pytest tests/raft --rewrite` and review the diff.
 """
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

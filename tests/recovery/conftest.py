@@ -1,7 +1,5 @@
 """Real nodes run on uvloop, as in production."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 

@@ -1,7 +1,5 @@
 """Fills a cluster before it is lost, and reads what has survived."""
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable
 from pathlib import Path
 

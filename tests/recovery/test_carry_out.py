@@ -3,8 +3,6 @@
 It omits those that would restore another membership or range.
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 from collections.abc import Callable, Sequence

@@ -1,7 +1,5 @@
 """One survivor of three nodes is recovered, accepts writes and fills new nodes. The lost nodes cannot rejoin."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections.abc import Awaitable, Callable

@@ -1,7 +1,5 @@
 """Recovery keeps the most advanced copy of each shard without a majority, and refuses plans with gaps or overlaps."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import msgspec

@@ -3,8 +3,6 @@
 Invariant: the step is read at the moment of the crash, so every counted step was really interrupted.
 """
 
-from __future__ import annotations
-
 import asyncio
 import random
 from collections import Counter

@@ -1,7 +1,5 @@
 """A simulated shard before and after a split, and the steps that merge it again."""
 
-from __future__ import annotations
-
 from kvstore.operations import Found
 from kvstore.placement.execution import shard_merge
 from kvstore.state.command import PrepareMerge

@@ -1,7 +1,5 @@
 """Sends the steps of a two-phase commit to a simulated leader."""
 
-from __future__ import annotations
-
 import asyncio
 
 import msgspec

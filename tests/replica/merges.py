@@ -1,7 +1,5 @@
 """Merge support for simulated clusters. Nodes run the production merge code, and tests can drop its requests."""
 
-from __future__ import annotations
-
 import asyncio
 from typing import Any
 

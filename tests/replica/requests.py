@@ -1,7 +1,5 @@
 """Requests whose responses are collected in a list."""
 
-from __future__ import annotations
-
 import msgspec
 
 from kvstore.operations import Get, Put, encode

@@ -1,7 +1,5 @@
 """Counts the iterations of the event loop."""
 
-from __future__ import annotations
-
 import asyncio
 
 

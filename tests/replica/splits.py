@@ -1,7 +1,5 @@
 """Split support for simulated clusters: requests splits and checks the per-node invariants."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Iterable, Iterator
 from contextlib import contextmanager

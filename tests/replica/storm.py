@@ -1,7 +1,5 @@
 """Random splits, moves and crashes of simulated hosts, beside clients that check their writes."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 

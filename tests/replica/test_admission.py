@@ -3,8 +3,6 @@
 The admission window is the only limit in front of the queue.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Callable
 from dataclasses import dataclass, field

@@ -3,8 +3,6 @@
 No acknowledged write may be lost and no replica may fail. Each seed is an independent, reproducible run.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 

@@ -3,8 +3,6 @@
 Uses a table of clocks, then a cluster on virtual time in which the fast node restarts and leads.
 """
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

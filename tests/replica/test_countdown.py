@@ -1,7 +1,5 @@
 """Countdowns with little memory, against a dictionary of deadlines. The test plays the part of host/upkeep.py."""
 
-from __future__ import annotations
-
 import random
 from dataclasses import dataclass
 

@@ -3,8 +3,6 @@
 Uses frames of very different sizes, in patterns that would alias with a fixed sampling interval.
 """
 
-from __future__ import annotations
-
 import random
 
 import pytest

@@ -1,7 +1,5 @@
 """Requests that meet a lock wait at the replica: briefly, fairly, and without running anything twice."""
 
-from __future__ import annotations
-
 import asyncio
 
 import msgspec

@@ -1,7 +1,5 @@
 """The scheduler runs one slice at a time, and divides them among classes of work and keyspaces."""
 
-from __future__ import annotations
-
 import asyncio
 from collections import Counter
 from itertools import count, groupby, pairwise

@@ -1,7 +1,5 @@
 """Descriptors follow configuration changes, and replica ids distinguish joining replicas from removed ones."""
 
-from __future__ import annotations
-
 import pytest
 
 from kvstore.base.errors import DamagedRecord

@@ -4,8 +4,6 @@ Uses three nodes on virtual time. Each test sets up one scenario, such as a cras
 all replicas.
 """
 
-from __future__ import annotations
-
 import asyncio
 
 import msgspec

@@ -5,8 +5,6 @@ request and response loss. At the end no shard is frozen, no replica of an absor
 exactly the acknowledged mutations, each applied once. The wild variant of `MergeStorm` is more aggressive.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import functools

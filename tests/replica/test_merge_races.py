@@ -3,8 +3,6 @@
 Uses the setup of test_merge, which covers merges in isolation.
 """
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

@@ -4,8 +4,6 @@ Uses a stub Raft core with scripted indexes, and a random test in which a leader
 applies entries of any term.
 """
 
-from __future__ import annotations
-
 import random
 from collections.abc import Sequence
 from typing import cast

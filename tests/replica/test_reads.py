@@ -1,7 +1,5 @@
 """ReadIndex rounds: batching, lost rounds and the guarantees of stale reads."""
 
-from __future__ import annotations
-
 from typing import cast
 
 from kvstore.base.errors import Code

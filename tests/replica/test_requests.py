@@ -1,7 +1,5 @@
 """Each request gets exactly one response by its deadline, which correctly reports whether it may have applied."""
 
-from __future__ import annotations
-
 import random
 from collections.abc import Callable
 

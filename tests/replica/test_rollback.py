@@ -1,7 +1,5 @@
 """A node whose disk is replaced by an older copy suspends voting in all its groups, durably, and recovers."""
 
-from __future__ import annotations
-
 import asyncio
 import copy
 import random

@@ -1,7 +1,5 @@
 """A rejection carries a bounded, duplicate-free list of routes for the shards that hold its keys."""
 
-from __future__ import annotations
-
 from kvstore.base.shards import Route
 from kvstore.replica.routes import ROUTES_MAX, routes_of_keys
 

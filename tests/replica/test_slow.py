@@ -3,8 +3,6 @@
 Checks the arithmetic on entries with known times, then the log output of real clusters with stalled disks.
 """
 
-from __future__ import annotations
-
 import logging
 import threading
 import time

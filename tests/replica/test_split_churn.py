@@ -8,8 +8,6 @@ shards, without gaps or overlaps, holding exactly the acknowledged writes.
 Each seed is an independent, reproducible run.
 """
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

@@ -1,7 +1,5 @@
 """A timer queue agrees with a dictionary under random operations, and knows when it has counted its timers."""
 
-from __future__ import annotations
-
 import random
 
 import pytest

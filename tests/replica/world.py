@@ -3,8 +3,6 @@
 Everything below the API is production code. A crash loses unsynced writes.
 """
 
-from __future__ import annotations
-
 import asyncio
 import functools
 import random

@@ -1,7 +1,5 @@
 """A router whose attempts have scripted outcomes."""
 
-from __future__ import annotations
-
 import asyncio
 import random
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Which replicas a consistency check rebuilds, and when the next check is due."""
 
-from __future__ import annotations
-
 import pytest
 
 from kvstore.admin.consistency.report import compare

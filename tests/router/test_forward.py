@@ -1,7 +1,5 @@
 """A forwarded request ends with a clear error, whatever happens to either node."""
 
-from __future__ import annotations
-
 import asyncio
 import socket
 from typing import Any, cast

@@ -1,7 +1,5 @@
 """What the relay answers when the hop to the leader fails, on virtual time."""
 
-from __future__ import annotations
-
 import asyncio
 from functools import partial
 from typing import Any

@@ -3,8 +3,6 @@
 The tests run simulated hosts, and compare each node's map with the actual leaders.
 """
 
-from __future__ import annotations
-
 import asyncio
 
 from kvstore.base.shards import Route

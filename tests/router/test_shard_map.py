@@ -4,8 +4,6 @@ The tests use stub replicas, hints from generated histories, and a client route 
 run in virtual time.
 """
 
-from __future__ import annotations
-
 import asyncio
 import random
 from types import SimpleNamespace

@@ -1,7 +1,5 @@
 """Forwarded frames on a slow link between nodes, in virtual time."""
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import asynccontextmanager
 from functools import partial

@@ -1,7 +1,5 @@
 """Shorthand for the commands that attach a key to a lease, and merge two shards."""
 
-from __future__ import annotations
-
 from kvstore.base.shards import Replica, ShardDescriptor
 from kvstore.operations import LeasedPut, Txn
 from kvstore.state.command import CommitMerge, PrepareMerge

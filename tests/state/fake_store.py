@@ -1,7 +1,5 @@
 """A minimal store for ShardState: a dict of records and the flushed state. Does not exercise the real stores."""
 
-from __future__ import annotations
-
 from bisect import bisect_left, insort
 from collections.abc import Mapping, Sequence
 

@@ -1,7 +1,5 @@
 """The shards of one keyspace on one FakeStore, which a test can split, merge and restart."""
 
-from __future__ import annotations
-
 from itertools import count
 
 from msgspec.structs import replace

@@ -1,7 +1,5 @@
 """A shard under test: ShardState on a FakeStore, with the bookkeeping that a replica would do around it."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 import msgspec

@@ -1,7 +1,5 @@
 """The real state machine on the in-memory store, without Raft. The fake router and the fake cluster both serve it."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping, Sequence
 
 import msgspec

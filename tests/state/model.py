@@ -3,8 +3,6 @@
 It shares only limits and error messages with kvstore/state.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field
 
 from kvstore.base.errors import Code

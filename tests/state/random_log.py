@@ -7,8 +7,6 @@ reloads from a copy, like a snapshot install. The log depends only on SEED and E
 on the log.
 """
 
-from __future__ import annotations
-
 import hashlib
 import random
 import sys

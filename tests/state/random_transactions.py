@@ -1,7 +1,5 @@
 """Random transactions on a few keys."""
 
-from __future__ import annotations
-
 import random
 
 from kvstore.operations import Compare, Delete, DeleteRange, Found, Get, Put, RangeIs, Scan, Txn

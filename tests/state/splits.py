@@ -1,7 +1,5 @@
 """A shard that splits, beside a model of its keys."""
 
-from __future__ import annotations
-
 import random
 from dataclasses import dataclass
 from itertools import count

@@ -1,7 +1,5 @@
 """Flushes and loads a shard on the real stores, and a store that fails on request."""
 
-from __future__ import annotations
-
 from kvstore.base.errors import DamagedRecord
 from kvstore.state.shard import ShardState
 from kvstore.storage.protocol import Record

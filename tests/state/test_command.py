@@ -1,7 +1,5 @@
 """Entries round-trip through their encoding, and invalid bytes raise only DamagedRecord."""
 
-from __future__ import annotations
-
 import msgspec
 import pytest
 from hypothesis import given, settings

@@ -3,8 +3,6 @@
 Replays a random log and compares digests of data, images and sessions.
 """
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

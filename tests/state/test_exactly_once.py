@@ -3,8 +3,6 @@
 See docs/internals/state.md, "Exactly once".
 """
 
-from __future__ import annotations
-
 import random
 from collections import Counter
 from dataclasses import dataclass, field

@@ -4,8 +4,6 @@ A blob that no longer decodes to its value breaks upgrades. A value that encodes
 the FORMAT byte, keep the old decoder and add new blobs.
 """
 
-from __future__ import annotations
-
 import msgspec
 
 from kvstore.base.shards import Replica, ReplicaRole, ShardDescriptor

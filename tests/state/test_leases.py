@@ -221,7 +221,7 @@ def test_random_operations_are_refused_or_executed():
         for one in (*reads, *writes, ForgetKeys(0, lease, number, [text]), DeleteLeased(0, text, lease, number)):
             try:
                 (decode_reads if one in reads else decode_mutations)(encode([one]), Limits())
-            except (Invalid, TooLarge):
+            except Invalid, TooLarge:
                 continue
             executed += len(machine.state.read(1, [one]) if one in reads else machine.plain(one))
     assert 300 < executed < 1_800

@@ -5,8 +5,6 @@ merged model keeps the results of both shards, except those that either may have
 individual rules and entries applied to a frozen shard.
 """
 
-from __future__ import annotations
-
 import random
 from itertools import pairwise
 

@@ -81,7 +81,7 @@ def test_a_damaged_request_is_refused_or_applied(seed):
         body[rng.randrange(len(body))] = rng.choice((0, 1, 7, 97, 0xC0, rng.randrange(256)))
         try:
             check_mirror(operation := msgspec.msgpack.decode(body, type=Mirror), Limits())
-        except (KVError, msgspec.DecodeError, UnicodeDecodeError):
+        except KVError, msgspec.DecodeError, UnicodeDecodeError:
             continue
         if (operation.seq, operation.epoch) == (0, PASSIVE) and operation.revision <= 9:  # others end the run
             assert not isinstance(keyspace.do(operation), Failure)

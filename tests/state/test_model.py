@@ -5,8 +5,6 @@ epochs. Results, data, revision, floor and stored results must match after each 
 in between. Tiny limits make eviction, early stops and size rejections frequent.
 """
 
-from __future__ import annotations
-
 from hypothesis import settings
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, invariant, rule

@@ -1,7 +1,5 @@
 """Short example-based tests of the operations in docs/internals/state.md."""
 
-from __future__ import annotations
-
 import pytest
 
 from kvstore.base.errors import Code, Invalid

@@ -3,8 +3,6 @@
 Before each entry of a random log, fails each store read in turn and compares the state byte for byte.
 """
 
-from __future__ import annotations
-
 import pytest
 
 from kvstore.base.errors import DamagedRecord

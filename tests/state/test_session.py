@@ -3,8 +3,6 @@
 Compares random additions and removals with a plain minimum over all results.
 """
 
-from __future__ import annotations
-
 import gc
 import random
 

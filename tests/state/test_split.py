@@ -5,8 +5,6 @@ Shards on one store are split at random and compared after every entry with one 
 Replaying only the first shard's log must reproduce its data without touching other shards.
 """
 
-from __future__ import annotations
-
 import random
 
 import msgspec

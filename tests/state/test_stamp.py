@@ -4,8 +4,6 @@ Uses tables of (event, elapsed real time, wall clock) and a random test. Times a
 WALL, and real time (CLOCK_BOOTTIME) relative to BOOT.
 """
 
-from __future__ import annotations
-
 import random
 
 import pytest

@@ -4,8 +4,6 @@ Applies a random log with random flushes, crashes and restarts that replay from 
 records, the image and the sessions.
 """
 
-from __future__ import annotations
-
 import asyncio
 import random
 from collections.abc import AsyncIterator

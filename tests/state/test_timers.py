@@ -1,7 +1,5 @@
 """TTLs in the state machine, and the timelines that bound their start times."""
 
-from __future__ import annotations
-
 import random
 
 import pytest

@@ -1,7 +1,5 @@
 """Random transactions, in one entry and in interleaved two-phase commits, against a serial model."""
 
-from __future__ import annotations
-
 import random
 from collections import Counter
 from collections.abc import Iterator

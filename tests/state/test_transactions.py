@@ -1,7 +1,5 @@
 """The individual rules of transactions, locks and two-phase commits."""
 
-from __future__ import annotations
-
 import random
 from contextlib import suppress
 

@@ -4,8 +4,6 @@ An LMDB crash is simulated with a copy of the environments at the last committed
 copy, whatever the writer threads still do to the old files.
 """
 
-from __future__ import annotations
-
 import asyncio
 import random
 from collections.abc import Callable

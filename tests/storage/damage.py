@@ -1,7 +1,5 @@
 """Writes a state file, and changes its records behind the store."""
 
-from __future__ import annotations
-
 import asyncio
 from pathlib import Path
 

@@ -6,8 +6,6 @@ CONTROL holds words like `fsync=EIO` or `write=ENOSPC`, and can be changed at ru
 the first failing call empties the file.
 """
 
-from __future__ import annotations
-
 import errno
 import os
 import sys

@@ -1,7 +1,5 @@
 """Small journals, and writes for them."""
 
-from __future__ import annotations
-
 from kvstore.storage import records
 from kvstore.storage.keys import LogKind, log_key
 from kvstore.storage.log.journal import BLOCK_BYTES, STAMP_BYTES, Found, Journal

@@ -1,7 +1,5 @@
 """Flushes history blocks, and moves them between stores in snapshots."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from functools import partial
 

@@ -3,8 +3,6 @@
 Needs root and loop devices. Without them, a test that uses it is skipped with the reason.
 """
 
-from __future__ import annotations
-
 import fcntl
 import os
 import shutil

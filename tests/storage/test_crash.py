@@ -3,8 +3,6 @@
 A process writes and prints each acknowledgement. The test ends it at a random moment and opens its directory.
 """
 
-from __future__ import annotations
-
 import asyncio
 import random
 import select

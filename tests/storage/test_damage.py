@@ -4,8 +4,6 @@ Damaged data is never served or used to vote. The tests damage the files while t
 them.
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 import random

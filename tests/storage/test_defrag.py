@@ -1,7 +1,5 @@
 """Defragmentation shrinks both LMDB files and loses nothing to concurrent writes, errors or crashes."""
 
-from __future__ import annotations
-
 import asyncio
 import errno
 import os

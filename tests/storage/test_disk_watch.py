@@ -1,7 +1,5 @@
 """The disk counts as full below the threshold and recovers without flapping. The reserve is released and restored."""
 
-from __future__ import annotations
-
 import os
 from dataclasses import dataclass
 from pathlib import Path

@@ -4,8 +4,6 @@ A full map grows instead. The faults are commits that raise, a file system that 
 whose fsync fails, and a tiny map.
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 import random

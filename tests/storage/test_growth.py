@@ -1,7 +1,5 @@
 """Deleting needs little more space than the state file already has."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator
 from pathlib import Path

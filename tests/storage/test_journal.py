@@ -4,8 +4,6 @@ The files are in memory, where a crash keeps or loses each unsynced block. Later
 remove files, and add the log store.
 """
 
-from __future__ import annotations
-
 import asyncio
 import errno
 import os

@@ -1,7 +1,5 @@
 """One fault in any block of the journal: recovery returns every acknowledged record, or says what it has lost."""
 
-from __future__ import annotations
-
 import contextlib
 import random
 from collections import Counter

@@ -1,7 +1,5 @@
 """Plain reads detect a truncated LMDB file, and accept an intact file that is merely short."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import random

@@ -1,7 +1,5 @@
 """Moving journaled writes into LMDB: merging does not change the result, and the groups share one cache budget."""
 
-from __future__ import annotations
-
 import asyncio
 import random
 from unittest import mock

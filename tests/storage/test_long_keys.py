@@ -1,7 +1,5 @@
 """Keys over LMDB's limit behave like short ones, as compared with a dict."""
 
-from __future__ import annotations
-
 import random
 from functools import partial
 

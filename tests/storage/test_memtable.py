@@ -1,7 +1,5 @@
 """The memtable behaves like a sorted dictionary with tombstones. The tests use enough keys to seal and merge runs."""
 
-from __future__ import annotations
-
 import gc
 import random
 from collections.abc import Sequence

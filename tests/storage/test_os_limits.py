@@ -1,7 +1,5 @@
 """An operating system limit is reported with its remedy, without a traceback, and never as lost data."""
 
-from __future__ import annotations
-
 import asyncio
 import errno
 import os

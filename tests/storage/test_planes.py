@@ -1,7 +1,5 @@
 """Planes follow their key range, and history blocks live exactly as long as a shard needs them."""
 
-from __future__ import annotations
-
 import asyncio
 import random
 from functools import partial

@@ -1,7 +1,5 @@
 """A node runs without Linux-only calls, and on either LMDB file format."""
 
-from __future__ import annotations
-
 import errno
 import fcntl
 import os

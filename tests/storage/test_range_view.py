@@ -1,7 +1,5 @@
 """A view keeps showing the moment at which it was opened, in every phase of a flush."""
 
-from __future__ import annotations
-
 import asyncio
 import random
 

@@ -3,8 +3,6 @@
 conformance/test_state_machine checks after every step that cached records are never stale.
 """
 
-from __future__ import annotations
-
 import random
 
 from kvstore.storage.protocol import Record

@@ -6,8 +6,6 @@ Lines on stdout: `log N` (all entries up to N are durable), `flush N` (the state
 continues from the stored state. Like a replica, it applies each entry as a put and flushes only after a log barrier.
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 import sys

@@ -3,8 +3,6 @@
 Tests of real connections run on both supported event loops.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator, Callable, Mapping
 

@@ -3,8 +3,6 @@
 Invariant: every accepted connection is served or closed.
 """
 
-from __future__ import annotations
-
 import asyncio
 import socket
 import ssl

@@ -4,8 +4,6 @@ Usage: python -m tests.transport.peer_process NAME PORT PEER PEER_ADDRESS
 It echoes every message, and prints "ready" once it is connected to its peer.
 """
 
-from __future__ import annotations
-
 import asyncio
 import sys
 

@@ -3,8 +3,6 @@
 `cut` closes both sides at once. `stall` stops forwarding but keeps all connections open, like a half-open peer.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 

@@ -3,8 +3,6 @@
 Tests wait for a recorded event, for at most `WAIT_SECONDS`, instead of sleeping.
 """
 
-from __future__ import annotations
-
 import asyncio
 import random
 import socket

@@ -1,7 +1,5 @@
 """Two plain channels joined by a link of limited bandwidth, for the virtual loop."""
 
-from __future__ import annotations
-
 import asyncio
 
 from kvstore.base.limits import MIB

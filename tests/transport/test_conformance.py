@@ -1,7 +1,5 @@
 """Real sockets and `MemoryNetwork` satisfy one contract, so that results from simulation hold in production."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import random

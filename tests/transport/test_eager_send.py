@@ -1,7 +1,5 @@
 """Writing to a WebSocket without a task never loses, duplicates or reorders messages, even if the socket is full."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

@@ -1,7 +1,5 @@
 """Crash detection notices a dead process within milliseconds, and mistakes nothing else for one."""
 
-from __future__ import annotations
-
 import asyncio
 import signal
 import socket

@@ -1,7 +1,5 @@
 """Every field of a Raft message survives encoding, including fields added in the future."""
 
-from __future__ import annotations
-
 import pytest
 from msgspec.structs import fields
 

@@ -1,7 +1,5 @@
 """Frames survive a round trip and match their pinned bytes. Any other input raises FrameError at little cost."""
 
-from __future__ import annotations
-
 import tracemalloc
 from itertools import accumulate
 

@@ -3,8 +3,6 @@
 Each side logs the reason for a refusal.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections.abc import AsyncIterator, Callable

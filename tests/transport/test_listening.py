@@ -4,8 +4,6 @@ A client connects, which involves only the kernel. The loop runs a given number 
 leaked socket would cause a ResourceWarning when collected, and warnings are errors here.
 """
 
-from __future__ import annotations
-
 import asyncio
 import gc
 import socket

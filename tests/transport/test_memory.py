@@ -3,8 +3,6 @@
 Nodes run on virtual time, and runs are compared by a digest of everything that they received.
 """
 
-from __future__ import annotations
-
 import asyncio
 import hashlib
 import os

@@ -1,7 +1,5 @@
 """Pauses, rates and repeated warnings stay within their limits."""
 
-from __future__ import annotations
-
 import logging
 import random
 

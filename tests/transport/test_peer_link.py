@@ -1,7 +1,5 @@
 """Raft traffic between two or three transports on real sockets."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import socket

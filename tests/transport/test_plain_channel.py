@@ -1,7 +1,5 @@
 """The plain framing parser and its flow control, on a fake transport."""
 
-from __future__ import annotations
-
 import asyncio
 import random
 

@@ -1,7 +1,5 @@
 """A peer connection survives while bytes move, and ends when they stop or trickle."""
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import asynccontextmanager
 from dataclasses import replace

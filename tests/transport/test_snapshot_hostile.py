@@ -3,8 +3,6 @@
 The faulty side is a raw WebSocket that completes a real handshake.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import asynccontextmanager
@@ -218,5 +216,5 @@ def test_any_bytes_are_a_message_or_a_broken_stream(data: bytes) -> None:
             continue
         try:
             coroutine.send(None)
-        except (StopIteration, StreamBroken):
+        except StopIteration, StreamBroken:
             pass

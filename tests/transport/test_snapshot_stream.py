@@ -3,8 +3,6 @@
 Two transports use real sockets, with a proxy that cuts the connection or a handler that delays chunks.
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 from collections.abc import AsyncIterator

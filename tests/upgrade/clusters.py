@@ -1,7 +1,5 @@
 """Clusters of earlier releases, and the steps and checks of a rolling upgrade."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import subprocess

@@ -1,7 +1,5 @@
 """Control operations on a real node. The tests make the worker's transitions themselves, to choose their order."""
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 from types import SimpleNamespace

@@ -1,7 +1,5 @@
 """The stored format of runs. The golden bytes must stay readable in every later release."""
 
-from __future__ import annotations
-
 import json
 from random import Random
 

@@ -1,7 +1,5 @@
 """Payloads come back by type hints, and unusable ones raise PayloadError."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from datetime import UTC, datetime
 from decimal import Decimal

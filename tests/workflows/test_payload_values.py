@@ -7,7 +7,7 @@ from dataclasses import dataclass, field
 from datetime import UTC, date, datetime, timedelta
 from decimal import Decimal
 from pathlib import PurePosixPath
-from typing import Any, Generic, Literal, NamedTuple, TypedDict, TypeVar
+from typing import Any, Literal, NamedTuple, TypedDict, TypeVar
 from uuid import UUID
 
 import attrs
@@ -43,7 +43,7 @@ class Later:
 
 
 @dataclass
-class Box(Generic[T]):
+class Box[T]:
     content: T
 
 

@@ -250,7 +250,7 @@ async def test_a_field_added_by_a_deployment_gets_its_default_once(driver, as_js
 
 
 class Node(pydantic.BaseModel):
-    _tree: "Tree | None" = None
+    _tree: Tree | None = None
 
 
 class Tree(pydantic.BaseModel):
@@ -406,12 +406,12 @@ def test_a_row_of_a_table_arrives_ready_to_insert():
 T = TypeVar("T")
 
 
-class Page(pydantic.BaseModel, Generic[T]):
+class Page[T](pydantic.BaseModel):
     item: T
 
 
 @dataclass
-class Result(Generic[T]):
+class Result[T]:
     value: T
 
 
@@ -430,7 +430,7 @@ class Pending(Result[T]):
     pass
 
 
-class LastPage(Page[T], Generic[T]):
+class LastPage[T](Page[T]):
     pass
 
 

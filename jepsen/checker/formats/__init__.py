@@ -4,8 +4,6 @@ Invariant: only a format's reader knows its semantics, such as whether a failed 
     Models and checkers see only operations.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterable, Iterator
 from pathlib import Path

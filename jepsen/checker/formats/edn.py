@@ -6,8 +6,6 @@ dropped. Errors report line numbers.
 Source: github.com/edn-format/edn
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterator
 

@@ -10,8 +10,6 @@ Invariant: an unparsable last line without a newline is treated as truncated by 
     History.truncated is set. Any other malformed line is an error.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator
 from typing import IO
 

@@ -4,8 +4,6 @@
 is always legal. A non-integer process is the nemesis.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 from jepsen.checker.formats import edn

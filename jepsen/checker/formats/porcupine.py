@@ -7,8 +7,6 @@ means unknown.
 kv: an append-only store, with one EDN map per line and only `:invoke` and `:ok`.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterable, Iterator
 

@@ -3,8 +3,6 @@
 To add one, subclass jepsen.checker.model.Model, implement `initial` and `step`, and list it in MODELS.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 from jepsen.checker.history import History, Value

@@ -1,7 +1,5 @@
 """A string with get, put and append, initially empty, as in Porcupine's test data."""
 
-from __future__ import annotations
-
 from bisect import bisect_left
 from collections.abc import Hashable, Sequence
 from itertools import pairwise

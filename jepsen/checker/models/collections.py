@@ -1,7 +1,5 @@
 """Set, counter and queue models."""
 
-from __future__ import annotations
-
 from collections import Counter as Count
 from collections.abc import Hashable, Sequence
 

@@ -1,7 +1,5 @@
 """Lock and transactional multi-register models."""
 
-from __future__ import annotations
-
 from collections.abc import Hashable, Iterator, Sequence
 
 from jepsen.checker.history import Operation, Value

@@ -1,7 +1,5 @@
 """A register: read, write, delete, compare-and-set. None is "absent"."""
 
-from __future__ import annotations
-
 from collections import Counter as Count
 from collections import defaultdict
 from collections.abc import Hashable, Sequence

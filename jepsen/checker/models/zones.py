@@ -8,8 +8,6 @@ Invariant: narrowing never excludes a legal order.
 Source: Gibbons & Korach 1997.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_right
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass

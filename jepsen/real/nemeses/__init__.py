@@ -3,8 +3,6 @@
 To add a fault, subclass Nemesis and list it below and in jepsen/faults/catalogue.py.
 """
 
-from __future__ import annotations
-
 from jepsen.faults import catalogue
 from jepsen.real.nemeses.administration import (
     Drain,

@@ -1,7 +1,5 @@
 """Administrative operations under load, permanent node loss and placement driver crashes."""
 
-from __future__ import annotations
-
 import asyncio
 import random
 from typing import Any

@@ -1,7 +1,5 @@
 """Process faults: kills, pauses, restarts and clock skew."""
 
-from __future__ import annotations
-
 import asyncio
 import signal
 import time

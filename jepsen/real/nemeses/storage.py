@@ -4,8 +4,6 @@ Restoring an old disk image is not injected: Raft does not tolerate a node that 
 acknowledged entry.
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 import shutil

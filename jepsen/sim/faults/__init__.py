@@ -3,8 +3,6 @@
 To add a fault, subclass Fault and list it in its module's FAULTS and in jepsen/faults/catalogue.py.
 """
 
-from __future__ import annotations
-
 from jepsen.faults import catalogue
 from jepsen.sim.faults import (
     administration,

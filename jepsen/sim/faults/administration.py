@@ -1,7 +1,5 @@
 """Administrative operations under load, and placement driver crashes."""
 
-from __future__ import annotations
-
 import asyncio
 import random
 from collections.abc import Callable, Coroutine

@@ -6,8 +6,6 @@ Invariant: at most one node at a time loses acknowledged data or is removed, and
     Once a node's files are corrupted no other node loses data, because corruption may be detected late.
 """
 
-from __future__ import annotations
-
 import asyncio
 import random
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterable

@@ -3,8 +3,6 @@
 rollbacks.py has the faults that can lose writes.
 """
 
-from __future__ import annotations
-
 import asyncio
 import dataclasses
 from functools import partial

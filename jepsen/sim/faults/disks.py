@@ -4,8 +4,6 @@ Unsynced writes are lost by the kill faults in processes.py. Old disk images are
 rollbacks.py.
 """
 
-from __future__ import annotations
-
 import asyncio
 import errno
 from functools import partial

@@ -1,7 +1,5 @@
 """Crashes voters right after an election, to test that votes are durable."""
 
-from __future__ import annotations
-
 import asyncio
 import random
 

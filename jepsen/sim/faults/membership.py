@@ -1,7 +1,5 @@
 """Adds nodes and removes them permanently."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 

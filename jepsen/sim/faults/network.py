@@ -1,7 +1,5 @@
 """Network faults: partitions, latency and packet loss."""
 
-from __future__ import annotations
-
 import asyncio
 import random
 from itertools import permutations

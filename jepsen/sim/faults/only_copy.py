@@ -3,8 +3,6 @@
 It runs after the final reads, in a keyspace of its own, because the other faults assume three replicas.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from collections.abc import Awaitable, Callable

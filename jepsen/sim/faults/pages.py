@@ -3,8 +3,6 @@
 Invariant: any record can be hit, including votes, images and the inventory. Each keeps a valid checksum.
 """
 
-from __future__ import annotations
-
 import random
 from collections.abc import Mapping
 

@@ -1,7 +1,5 @@
 """Process faults: kills, pauses, restarts and clock jumps."""
 
-from __future__ import annotations
-
 import asyncio
 
 from jepsen.faults.permanent import CLOCK_OFFSETS_SECONDS

@@ -10,8 +10,6 @@ Invariant: each shard serves again and converges, unless the final state shows w
     The verdict must then name what is wrong. Routes from an abandoned history may need one restart of all nodes.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import itertools

@@ -7,16 +7,14 @@ costs nothing when the log is replayed.
 Invariant: the result is delivered locally first, so a leader in the minority stops before it can rebuild anyone else.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
-from typing import Protocol, TypeVar
+from typing import Protocol
 
 from kvstore.admin import calls
 from kvstore.admin.calls import HASH_SECONDS_MAX
 from kvstore.admin.consistency.report import compare
-from kvstore.admin.rpc import AdminCall, R
+from kvstore.admin.rpc import AdminCall
 from kvstore.base.documents import ConsistencyReport, ReplicaHash
 from kvstore.base.errors import DamagedRecord, KVError, Unavailable
 from kvstore.base.limits import SNAPSHOT_BYTES_PER_SECOND_MIN, SNAPSHOT_SECONDS_MAX
@@ -29,13 +27,11 @@ from raft.errors import LogCompacted, LogUnavailable
 
 TRANSFER_SECONDS_MAX = 5.0
 
-_To = TypeVar("_To", contravariant=True)
 
-
-class Send(Protocol[_To]):
+class Send[To](Protocol):
     """Runs a call on a node, by its id, or on the leader of a shard. Raises KVError."""
 
-    async def __call__(self, to: _To, call: AdminCall[R], /) -> R: ...
+    async def __call__[R](self, to: To, call: AdminCall[R], /) -> R: ...
 
 
 def hash_seconds(data_bytes: int) -> int:
@@ -132,14 +128,14 @@ class ShardCheck:
             return False
         try:
             return self._replica.log.term(position.applied_index) != position.applied_term
-        except (LogCompacted, LogUnavailable, DamagedRecord):
+        except LogCompacted, LogUnavailable, DamagedRecord:
             return False
 
     async def _poll(self, node: str) -> None:
         call = calls.hash_poll(node=node, shard=self._shard, check=self._check)
         self._progress[node] = await self._ask(node, call) or HashProgress()
 
-    async def _ask(self, node: str, call: AdminCall[R]) -> R | None:
+    async def _ask[R](self, node: str, call: AdminCall[R]) -> R | None:
         """None if the replica has dropped out."""
         try:
             return await self._send(node, call)

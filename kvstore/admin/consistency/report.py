@@ -4,8 +4,6 @@ Invariant: only hashes taken at the same log index are compared.
 Invariant: no replica is rebuilt unless more than half of all voters, reachable or not, have the same hash.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Sequence
 

@@ -1,7 +1,5 @@
 """When each shard on a node is next due for a consistency check. Pure; times are seconds on a monotonic clock."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from dataclasses import dataclass
 

@@ -10,15 +10,12 @@ Invariant: a slow or failed source delays an update by at most GATHER_SECONDS_MA
            except for rates and running operators.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import logging
 from collections import deque
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from functools import partial
-from typing import Generic, TypeVar
 
 from aiohttp import web
 
@@ -54,10 +51,8 @@ RECORDS_SECONDS_MAX = 0.4  # a frozen peer must not keep the members' states out
 VERDICT_SECONDS_MAX = 0.5  # one that takes longer is in the next update
 SERIES_MAX = 300  # chart points sent to a new subscriber
 
-T = TypeVar("T")
 
-
-class Source(Generic[T]):
+class Source[T]:
     """A value that is polled for each update, and kept if polling fails."""
 
     def __init__(self, fetch: Callable[[], Awaitable[T]], empty: T) -> None:

@@ -3,8 +3,6 @@
 Invariant: tenants.js applies the same rules.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 
 from kvstore.api.dashboard.warn_levels import WARN

@@ -1,7 +1,5 @@
 """The dashboard's status line: the verdict's reasons, and then the warnings that do not change the verdict."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from statistics import median_low
 

@@ -4,8 +4,6 @@ Invariant: the Content-Security-Policy allows only the inline style and script, 
            node.
 """
 
-from __future__ import annotations
-
 import base64
 import hashlib
 import json

@@ -3,8 +3,6 @@
 Invariant: nothing here finds a fault. It only looks up the verdict's reasons, and adds each member's gossip state.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from enum import IntEnum
 

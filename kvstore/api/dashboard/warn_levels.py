@@ -3,8 +3,6 @@
 Invariant: the alert rules in deploy/prometheus use the same values (tests/deploy/test_files), so the tools agree.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 from kvstore.base import documents

@@ -3,8 +3,6 @@
 Invariant: only the admin role can rewrite a node's files, because all keyspaces share them.
 """
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import suppress
 

@@ -3,8 +3,6 @@
 NOSPACE is also computed on request from the quota and this node's disk. That alarm ends with its cause.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 from kvstore.api.etcd import messages as pb

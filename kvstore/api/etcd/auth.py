@@ -6,8 +6,6 @@ are no login sessions: it works on every node until it expires or is revoked.
 Invariant: a caller without a grant on a keyspace gets the same error whether or not the keyspace exists.
 """
 
-from __future__ import annotations
-
 import contextlib
 
 from kvstore.api.etcd import errors

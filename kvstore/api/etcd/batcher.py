@@ -10,8 +10,6 @@ Invariant: renewals share no call with other requests, so they keep their priori
 Invariant: reads of single keys share no call with reads of ranges, which wait for their turn in the shard.
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 from collections import deque
@@ -376,7 +374,7 @@ async def read_serializable(call: Call, operations: list[ReadOperation], timeout
     if call.has_leader():
         try:
             return (await query(call.keyspace, operations, timeout_ms=min(timeout_ms, LEADER_WAIT_MS)))[0]
-        except (Unavailable, Timeout):
+        except Unavailable, Timeout:
             timeout_ms = max(1, timeout_ms - LEADER_WAIT_MS)
     return (await query(call.keyspace, operations, timeout_ms=timeout_ms, max_staleness_ms=ANY_STALENESS))[0]
 

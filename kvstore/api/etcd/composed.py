@@ -3,8 +3,6 @@
 Protobuf allows this: the concatenation of two serialized messages is their merge, which appends repeated fields.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import NamedTuple
 

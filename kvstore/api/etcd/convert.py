@@ -1,7 +1,5 @@
 """Converts key ranges and records between etcd's form and the store's."""
 
-from __future__ import annotations
-
 from kvstore.api.etcd.rpc import Message
 from kvstore.operations import Found
 from kvstore.operations.etcd import KeyValue

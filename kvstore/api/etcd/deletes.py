@@ -4,8 +4,6 @@ Invariant: previous values that would exceed a response are refused before the d
            afterwards, as when a compaction overtakes the read, the error is the one for an unknown outcome.
 """
 
-from __future__ import annotations
-
 import dataclasses
 from collections.abc import Iterator
 

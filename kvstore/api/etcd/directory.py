@@ -1,7 +1,5 @@
 """This node's view of the etcd keyspaces, each of which appears to clients as an etcd cluster."""
 
-from __future__ import annotations
-
 import hashlib
 
 from kvstore.api.etcd import errors

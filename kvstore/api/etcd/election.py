@@ -1,7 +1,5 @@
 """etcd's Election service. The leader is the head of a `lock.LockQueue`."""
 
-from __future__ import annotations
-
 from contextlib import closing, nullcontext
 from functools import partial
 

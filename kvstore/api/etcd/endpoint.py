@@ -4,8 +4,6 @@ Invariant: the listener and the credentials alone select the keyspace. Nothing i
 Invariant: unless a method is public, its handler runs only for a caller with a grant on that keyspace.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Iterable, Mapping
 

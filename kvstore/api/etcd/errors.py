@@ -4,8 +4,6 @@ Invariant: an unknown outcome is always "request timed out", which is how etcd r
            after "no leader", "too many requests" or "invalid auth token", so only a definite failure becomes those.
 """
 
-from __future__ import annotations
-
 from typing import NamedTuple
 
 from kvstore.api.etcd.rpc import Call, RpcError, Status

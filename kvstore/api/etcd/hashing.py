@@ -5,8 +5,6 @@ Invariant: the hash depends on those records only: not on page boundaries, histo
            in later releases, because members are compared during upgrades.
 """
 
-from __future__ import annotations
-
 import asyncio
 import zlib
 from contextlib import suppress

@@ -3,8 +3,6 @@
 Invariant: once a transaction has written, its only possible error is the one for an unknown outcome.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Iterator
 from functools import partial

@@ -1,7 +1,5 @@
 """Validates KV requests in etcd's order, and translates them into operations. The functions raise RpcError."""
 
-from __future__ import annotations
-
 from bisect import bisect_left
 from collections.abc import Sequence
 from operator import attrgetter

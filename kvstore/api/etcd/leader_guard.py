@@ -3,8 +3,6 @@
 Invariant: a keyspace has one timer while it has such streams, however many they are.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable
 from dataclasses import replace

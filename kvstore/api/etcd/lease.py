@@ -4,8 +4,6 @@ Invariant: once a grant or revocation has taken effect, no refused read makes it
 Invariant: a keep-alive waits for nothing but its renewal.
 """
 
-from __future__ import annotations
-
 import asyncio
 import heapq
 import math

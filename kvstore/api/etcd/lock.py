@@ -10,8 +10,6 @@ Invariant: it never takes back a key that another call may have won with, or has
            lease share their key, in any order and on any nodes, so every call writes it, and the shard decides.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable
 from contextlib import ExitStack, closing

@@ -1,7 +1,5 @@
 """MemberList, Status and the health checks."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 

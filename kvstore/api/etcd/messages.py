@@ -7,8 +7,6 @@ Invariant: the descriptors are in a private pool, so an etcd client in the same 
 Source: names and numbers are those of etcd 3.5's wire format.
 """
 
-from __future__ import annotations
-
 from typing import Any
 
 from google.protobuf import descriptor_pb2, descriptor_pool, message_factory

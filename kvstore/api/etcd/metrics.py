@@ -4,8 +4,6 @@ Invariant: a scrape needs no leader, and holds no figure of another keyspace, ap
 Invariant: label values are method names, status codes, versions and the ids of the keyspace's members.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from dataclasses import dataclass

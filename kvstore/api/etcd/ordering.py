@@ -3,8 +3,6 @@
 Invariant: no step handles more than one part or one piece, and keys are freed as they are serialized.
 """
 
-from __future__ import annotations
-
 import heapq
 from collections import deque
 from collections.abc import Iterable, Iterator, Sequence

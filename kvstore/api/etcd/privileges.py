@@ -3,8 +3,6 @@
 Invariant: only the admin role writes `admin` lines, so a tenant cannot use up their rate limit.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import contextmanager
 

@@ -4,8 +4,6 @@ Invariant: only the last chunk has the header, `count` and `more`, so a stream t
 Invariant: a stream in key order holds at most two parts, and reads no further while its client is behind.
 """
 
-from __future__ import annotations
-
 from kvstore.api.etcd import kv_requests, ordering
 from kvstore.api.etcd import messages as pb
 from kvstore.api.etcd.composed import Composed

@@ -7,8 +7,6 @@ Invariant: a response is charged to the node's pool while it is built. After tha
 Invariant: a Range that takes a few parts does not wait for those that take many.
 """
 
-from __future__ import annotations
-
 import asyncio
 import math
 from collections import OrderedDict

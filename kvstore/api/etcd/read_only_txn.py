@@ -3,8 +3,6 @@
 Invariant: the whole transaction is validated and authorized first, and everything is then read at that revision.
 """
 
-from __future__ import annotations
-
 from msgspec.structs import replace
 
 from kvstore.api.etcd import errors

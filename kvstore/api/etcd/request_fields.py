@@ -5,8 +5,6 @@ Two bytes on the wire can become a message of about a hundred bytes, so a limit 
 Invariant: if the count succeeds, it has seen every field that protobuf's parser will see.
 """
 
-from __future__ import annotations
-
 from collections.abc import Generator, Iterator
 from functools import cache
 from typing import Any

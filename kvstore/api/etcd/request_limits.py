@@ -3,8 +3,6 @@
 Invariant: only the node that receives a request checks these, so a change never makes replicas differ.
 """
 
-from __future__ import annotations
-
 from kvstore.base.limits import ETCD_REQUEST_BYTES_DEFAULT, ETCD_TXN_OPERATIONS_DEFAULT, KIB
 
 TXN_STEPS_MIN = 2_048

@@ -1,7 +1,5 @@
 """What the gRPC server and the JSON gateway know about an RPC."""
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass, field
 from enum import IntEnum

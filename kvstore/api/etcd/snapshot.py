@@ -8,8 +8,6 @@ Invariant: the replica is read to the end before the first response, so a slow c
 Invariant: the child, and with it the temporary file, ends with the call, or else when the node's socket closes.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import os
@@ -178,7 +176,7 @@ class Snapshots:
         writer.write_eof()
         return revision
 
-    async def _backup(self, call: Call, route: Route) -> AsyncGenerator[bytes, None]:
+    async def _backup(self, call: Call, route: Route) -> AsyncGenerator[bytes]:
         """The bytes of a whole piece. Raises _SourceFailed.
 
         It waits out an election, which follows when the leader was the replica that failed.
@@ -200,18 +198,18 @@ class Snapshots:
             except (BackupDamaged, DamagedRecord, SnapshotLost, aiohttp.ClientError, OSError) as error:
                 raise _SourceFailed(str(error) or "the replica's node stopped sending") from None
 
-    async def _open(self, call: Call, route: Route, stack: AsyncExitStack) -> AsyncGenerator[bytes, None]:
+    async def _open(self, call: Call, route: Route, stack: AsyncExitStack) -> AsyncGenerator[bytes]:
         """This node's replica, or else another's. `stack` closes it."""
         try:
             source = await self._backups.open(route.id, b"", b"")
-        except (NotFound, ReplicaStopped):
+        except NotFound, ReplicaStopped:
             relayed = self._relay.open(route, Wanted(), self._authenticator, call.caller.name)
             return _whole_piece(await stack.enter_async_context(relayed), call)
         stack.callback(source.close)
         return self._pieces.frames(source)
 
 
-async def _whole_piece(response: aiohttp.ClientResponse, call: Call) -> AsyncGenerator[bytes, None]:
+async def _whole_piece(response: aiohttp.ClientResponse, call: Call) -> AsyncGenerator[bytes]:
     """Raises BackupDamaged if the other node aborts the piece, or its stream ends early."""
     reader, slices, ended = FrameReader(), call.slices(), False
     async for data in response.content.iter_any():
@@ -225,7 +223,7 @@ async def _whole_piece(response: aiohttp.ClientResponse, call: Call) -> AsyncGen
         raise BackupDamaged("the stream has no end frame")
 
 
-async def _deletes(call: Call, revision: int) -> AsyncGenerator[list[bytes], None]:
+async def _deletes(call: Call, revision: int) -> AsyncGenerator[list[bytes]]:
     """The keys that the revision deleted, as far as the keyspace still serves its history."""
     start, slices = b"", call.slices()
     while revision > 1 and (page := await _changes(call, start, revision - 1)) and page.deltas:
@@ -276,7 +274,7 @@ async def _converter(folder: Path, keep_free: int) -> AsyncIterator[tuple[asynci
             reader, writer = await asyncio.open_unix_connection(sock=ours.dup(), limit=BLOB_BYTES)
             try:
                 yield reader, writer
-            except (ConnectionError, asyncio.IncompleteReadError):
+            except ConnectionError, asyncio.IncompleteReadError:
                 if (status := await asyncio.to_thread(child.wait)) == from_backup.EXIT_NO_SPACE:
                     raise _NO_SPACE() from None
                 raise OSError(f"the converter ended with status {status}") from None

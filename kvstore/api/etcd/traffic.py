@@ -4,8 +4,6 @@ Invariant: counters are kept by keyspace number, so a keyspace that is created a
 Invariant: every call that is counted as started is counted as handled exactly once.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Collection
 

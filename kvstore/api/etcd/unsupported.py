@@ -1,7 +1,5 @@
 """The RPCs of etcd that answer UNIMPLEMENTED, and the commands that replace them."""
 
-from __future__ import annotations
-
 from functools import partial
 
 from kvstore.api.etcd import messages as pb

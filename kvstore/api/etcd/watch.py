@@ -10,8 +10,6 @@ Invariant: a watch leaves the stream in the same step in which its `canceled` re
 Invariant: no other watch's response comes between two fragments. etcd's Go client would lose events.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections import deque
 from collections.abc import Awaitable, Callable

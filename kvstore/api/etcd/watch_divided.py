@@ -8,8 +8,6 @@ Invariant: the large responses that are being built or wait for their readers ar
 Invariant: between two fragments, a watch keeps only a key.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable
 from contextlib import ExitStack, aclosing, asynccontextmanager

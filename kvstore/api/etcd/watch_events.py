@@ -4,8 +4,6 @@ Invariant: a revision's events are in one response, or in consecutive fragments,
 Invariant: a response's revision is at least that of its last event. For a live watch, it is below the next event's.
 """
 
-from __future__ import annotations
-
 import asyncio
 from bisect import bisect_left
 from collections.abc import Iterator

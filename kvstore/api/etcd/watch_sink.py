@@ -4,8 +4,6 @@ Invariant: every event up to `reached` has been sent, and none above it. Reopeni
 Invariant: a watch buffers no events. While its stream is full it falls behind, and later reads history.
 """
 
-from __future__ import annotations
-
 import asyncio
 from typing import Protocol
 

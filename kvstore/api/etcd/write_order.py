@@ -7,8 +7,6 @@ Invariant: that revision was current after the request had arrived, so a watch n
 Invariant: calls are observed only while their connection has an unanswered watch request.
 """
 
-from __future__ import annotations
-
 import asyncio
 import sys
 from collections import deque

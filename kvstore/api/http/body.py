@@ -6,14 +6,12 @@ Invariant: a body may neither pause for BODY_SECONDS_MAX nor trickle (see wire/p
            of it unread, the middleware closes the connection.
 """
 
-from __future__ import annotations
-
 import asyncio
 import codecs
 import json
 from collections.abc import Awaitable, Callable
 from contextvars import ContextVar
-from typing import Any, TypeVar
+from typing import Any
 
 import msgspec
 from aiohttp import web
@@ -31,7 +29,6 @@ from kvstore.wire.progress import transfer_seconds_max
 BODY_SECONDS_MAX = 30.0  # without any input
 SMALL_BODY_BYTES = 8 * KIB  # is parsed within one slice
 
-_T = TypeVar("_T")
 _objects_left: ContextVar[list[int]] = ContextVar("objects_left")
 
 
@@ -49,7 +46,7 @@ class CountedObject(msgspec.Struct, gc=False):
                 raise _TooManyObjects
 
 
-def decode_body(decode: Callable[[bytes], _T], data: bytes, what: str) -> _T:
+def decode_body[T](decode: Callable[[bytes], T], data: bytes, what: str) -> T:
     """Apply a msgspec decoder. Raises only Invalid, whatever the bytes."""
     try:
         return decode(data)
@@ -63,7 +60,7 @@ def decode_body(decode: Callable[[bytes], _T], data: bytes, what: str) -> _T:
         raise Invalid(f"malformed {what}: {cause}") from None
 
 
-def decode_json(decode: Callable[[bytes], _T], data: bytes, what: str) -> _T:
+def decode_json[T](decode: Callable[[bytes], T], data: bytes, what: str) -> T:
     """Like `decode_body`, for JSON that an editor may have saved with a byte order mark."""
     if not json.detect_encoding(data).startswith("utf-8"):
         raise Invalid(f"malformed {what}: it looks like UTF-16 or UTF-32; send JSON as UTF-8")
@@ -170,7 +167,7 @@ class BodyReader:
         except TooLarge:
             raise Invalid("this request takes no body; put its arguments in the query") from None
 
-    async def parse(self, request: web.Request, size: int, steps: Steps[_T], slices: Slices) -> _T:
+    async def parse[T](self, request: web.Request, size: int, steps: Steps[T], slices: Slices) -> T:
         """Run the steps that parse a body of `size` bytes. Raises Overloaded, or what they raise."""
         with self._reserve(request, size):
             if size > SMALL_BODY_BYTES:

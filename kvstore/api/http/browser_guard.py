@@ -7,8 +7,6 @@ Invariant: an anonymous plaintext request that a page could have sent gets no da
 Invariant: nothing that a page can set or remove counts in its favour, such as `User-Agent` or `X-Forwarded-Host`.
 """
 
-from __future__ import annotations
-
 import asyncio
 import ipaddress
 import re

@@ -16,8 +16,6 @@ Invariant: a client that half-closes a plaintext connection gets the responses t
            handler calls `close_on_eof`.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import re

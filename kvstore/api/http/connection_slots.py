@@ -8,8 +8,6 @@ Invariant: silent connections cannot lock peers out: a new connection evicts the
 Invariant: one keyspace's clients leave a tenth of the client slots to those of others.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from typing import Protocol

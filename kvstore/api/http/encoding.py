@@ -6,8 +6,6 @@ under `name`.
 Invariant: exactly one of `name` and `name_base64` is present, so decoding is unambiguous.
 """
 
-from __future__ import annotations
-
 from base64 import b64encode
 from enum import StrEnum
 from functools import lru_cache

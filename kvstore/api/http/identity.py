@@ -1,7 +1,5 @@
 """Reads a request's credentials, and gives handlers the caller that `access.AccessControl` accepted."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import ssl

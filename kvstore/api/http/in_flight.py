@@ -4,8 +4,6 @@ Invariant: every counted request ends at its deadline or on shutdown (event stre
            no such bound and are not counted.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from collections.abc import Iterator

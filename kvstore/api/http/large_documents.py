@@ -5,8 +5,6 @@ JSON escapes a control character with six bytes, so 8 MiB of results can become 
 Invariant: large results are encoded only as fast as their reader takes them, and are charged while they wait for it.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import Any
 

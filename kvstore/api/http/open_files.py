@@ -3,8 +3,6 @@
 Invariant: incoming connections never get the descriptors set aside for storage and outgoing connections.
 """
 
-from __future__ import annotations
-
 import logging
 import sys
 from typing import NamedTuple
@@ -79,7 +77,7 @@ def _raise_soft_limit() -> None:
     while wanted > open_files_limit():
         try:
             resource.setrlimit(resource.RLIMIT_NOFILE, (wanted, hard))
-        except (ValueError, OSError):  # macOS reports no hard limit but enforces kern.maxfilesperproc
+        except ValueError, OSError:  # macOS reports no hard limit but enforces kern.maxfilesperproc
             wanted = wanted * 3 // 4
         else:
             return

@@ -3,8 +3,6 @@
 Invariant: `definite` is false exactly when the operation may have taken effect.
 """
 
-from __future__ import annotations
-
 from typing import Any
 
 import msgspec

@@ -8,8 +8,6 @@ one instance.
 Invariant: only rejected connections wait, and the first rejections after a quiet period cause no delay.
 """
 
-from __future__ import annotations
-
 REFUSALS_PER_SECOND = 3_000  # about 30 us each
 BURST_SECONDS = 0.05  # unused slots accumulate for this long
 

@@ -3,8 +3,6 @@
 Invariant: the status line and headers match aiohttp's on a keep-alive connection. A test compares them.
 """
 
-from __future__ import annotations
-
 import time
 from email.utils import formatdate
 from functools import lru_cache

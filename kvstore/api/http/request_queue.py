@@ -8,8 +8,6 @@ Invariant: an iteration begins at most twice REQUESTS_PER_ITERATION of the reque
 Invariant: queues take turns, so the number of one keyspace's connections does not delay those of another.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 

@@ -8,8 +8,6 @@ Invariant: a returned request is within aiohttp's limits, has a `Host`, and repe
 Invariant: after an upgrade or a syntax error, no request is returned again.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import dataclass
 
@@ -91,7 +89,7 @@ class RequestScanner:
         at_boundary = before == seen.complete
         try:
             parser.feed_data(data)
-        except (httptools.HttpParserError, httptools.HttpParserUpgrade):
+        except httptools.HttpParserError, httptools.HttpParserUpgrade:
             self._parser = None
             return None
         finally:

@@ -6,8 +6,6 @@ closed if it reads nothing for WRITE_STALL_SECONDS. This applies to REST, stream
 Read next: connection (one connection), connection_slots (how many there may be).
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """Socket operations that asyncio transports lack, each with a portable fallback."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import socket as sockets

@@ -4,8 +4,6 @@ Invariant: users' bytes appear only inside JSON, which has no raw line break, so
 Invariant: an EventSource stops reconnecting on any status but 200, so it gets one only for a permanent error.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterator
 from typing import Any

@@ -9,8 +9,6 @@ Invariant: the first byte and the handshake each have the header timeout. At mos
 Invariant: a silent connection gets neither data nor a reset, which crash detection would take for a dead process.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import socket
@@ -102,7 +100,7 @@ class TlsSite(web.BaseSite):
         for _ in range(PLAINTEXT_ACCEPTS_PER_TURN if self._tls is None else ACCEPTS_PER_TURN):
             try:
                 raw, address = self._listener.accept()
-            except (BlockingIOError, ConnectionAbortedError):
+            except BlockingIOError, ConnectionAbortedError:
                 return
             except OSError as error:  # out of descriptors or memory; the listener stays readable
                 self._log.warn("accept", f"cannot accept connections: {error}", now=self._loop.time())

@@ -1,7 +1,5 @@
 """Endpoints for archives: followers report and ask for ancestors, restores add them, and operators list or forget."""
 
-from __future__ import annotations
-
 import msgspec
 from aiohttp import web
 

@@ -7,8 +7,6 @@ Invariant: unknown or repeated query parameters are rejected, so a misspelt cond
            write.
 """
 
-from __future__ import annotations
-
 import math
 import re
 from base64 import b64decode

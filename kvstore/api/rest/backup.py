@@ -10,8 +10,6 @@ Invariant: the event loop is held for one chunk at a time, in turn by keyspace, 
 Invariant: a stream ends unless it makes progress, because it stops LMDB from reusing freed pages.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import re
@@ -127,7 +125,7 @@ class Pieces:
         self._node_name = node_name
         self._cluster_id = cluster_id
 
-    async def frames(self, source: BackupSource, since: int | None = None) -> AsyncGenerator[bytes, None]:
+    async def frames(self, source: BackupSource, since: int | None = None) -> AsyncGenerator[bytes]:
         """Raises DamagedRecord or SnapshotLost."""
         header = self._header(source, since)
         yield encode_header(header)
@@ -199,7 +197,7 @@ class BackupEndpoint:
             source = await self._open(shard, wanted)
         except OnlyCopyDamaged:  # there is no other replica to relay from
             raise
-        except (NotFound, ReplicaStopped):
+        except NotFound, ReplicaStopped:
             routes = self._service.routes()[2] if request.headers.get(FORWARD_HEADER) == "true" else []
             if (route := next((one for one in routes if one.id == shard and one.replicas), None)) is None:
                 raise

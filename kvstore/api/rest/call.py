@@ -1,7 +1,5 @@
 """Runs operations for a request's caller, with the request's deadline and idempotency key."""
 
-from __future__ import annotations
-
 import asyncio
 
 from aiohttp import web

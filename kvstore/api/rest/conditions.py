@@ -3,8 +3,6 @@
 Invariant: a condition that cannot be enforced exactly is rejected, never ignored.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Mapping
 

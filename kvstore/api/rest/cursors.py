@@ -8,8 +8,6 @@ Invariant: consecutive pages cover [start, end) without gaps or overlaps, across
 Invariant: a cursor stays within its request's range.
 """
 
-from __future__ import annotations
-
 from base64 import urlsafe_b64decode, urlsafe_b64encode
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass

@@ -10,8 +10,6 @@ Invariant: if `begin` returns False, it had no effect.
 Invariant: an accepted request gets one response within its deadline, and is counted as in the middleware.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import time

@@ -1,7 +1,5 @@
 """TOKEN:KEY, the text form of a fence: a write applies only while the create revision of KEY is TOKEN."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 
 from kvstore.api.rest.arguments import INT64_MAX, integer

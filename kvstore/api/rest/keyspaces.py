@@ -1,7 +1,5 @@
 """Endpoints that list and create keyspaces, and change their settings."""
 
-from __future__ import annotations
-
 from typing import Annotated, Any
 
 import msgspec

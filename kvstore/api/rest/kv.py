@@ -3,8 +3,6 @@
 The value is the body, as raw bytes; its ETag is the key's mod_revision; HTTP's conditions are compare-and-set.
 """
 
-from __future__ import annotations
-
 from functools import partial
 from typing import Any
 

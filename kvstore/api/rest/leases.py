@@ -1,7 +1,5 @@
 """/v1/leases/{keyspace}: grant, list, inspect, renew and revoke."""
 
-from __future__ import annotations
-
 import asyncio
 import secrets
 from base64 import urlsafe_b64encode

@@ -1,7 +1,5 @@
 """The JSON schemas of the REST API's documents, for /openapi.json. Administration has openapi_documents."""
 
-from __future__ import annotations
-
 from dataclasses import asdict
 from typing import Any
 

@@ -1,7 +1,5 @@
 """The times, cursors and changes in requests and responses that read a range's past."""
 
-from __future__ import annotations
-
 import struct
 from base64 import urlsafe_b64decode, urlsafe_b64encode
 from collections.abc import Mapping
@@ -43,7 +41,7 @@ def marks_in(query: Mapping[str, bytes]) -> tuple[Mark, Mark]:
         mark = Mark(time_ms, revision, data[_CURSOR.size :])
         if version == _CURSOR_VERSION and first.order <= mark.order < stop.order:
             return mark, stop
-    except (ValueError, struct.error):
+    except ValueError, struct.error:
         pass
     raise Invalid("invalid cursor; pass the cursor from the previous page unchanged, with the same query")
 

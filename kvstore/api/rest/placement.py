@@ -1,7 +1,5 @@
 """Placement endpoints: drain, scatter, settings and operator cancellation."""
 
-from __future__ import annotations
-
 from typing import Annotated, Any
 
 import msgspec

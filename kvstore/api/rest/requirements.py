@@ -1,7 +1,5 @@
 """/v1/requirements: the protections without which the members refuse to start."""
 
-from __future__ import annotations
-
 from aiohttp import web
 
 from kvstore.api.http.encoding import document

@@ -6,8 +6,6 @@ Invariant: a key is attached only while it has its restored revision, so a repea
 Invariant: an etcd keyspace takes back any value that one can hold, because its limit may have been lowered since.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Sequence
 from typing import Annotated

@@ -1,7 +1,5 @@
 """The request and response documents of /v1/workflows and /v1/schedules."""
 
-from __future__ import annotations
-
 import asyncio
 from typing import Annotated, Any
 

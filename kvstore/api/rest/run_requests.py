@@ -1,8 +1,6 @@
 """What the routes of runs and of schedules share: the check of the grant, the body and the time."""
 
-from __future__ import annotations
-
-from typing import TypeVar, cast
+from typing import cast
 
 from aiohttp import web
 
@@ -29,8 +27,6 @@ from kvstore.service.protocol import DataService
 PAGE_DEFAULT = 100
 BODY_BYTES_MAX = MIB  # JSON is larger than the stored payload
 
-_T = TypeVar("_T")
-
 
 class RunRequests:
     def __init__(self, service: DataService, ranges: RangeEndpoint, *, limits: Limits, bodies: BodyReader) -> None:
@@ -56,12 +52,12 @@ class RunRequests:
         service.check_range(keyspace, access, ROOT, prefix_end(ROOT))
         return RunStore(service, self._ranges, keyspace, timeout_of(request, query, self._limits)), query
 
-    async def _body(self, request: web.Request, kind: type[_T]) -> _T:
+    async def _body[T](self, request: web.Request, kind: type[T]) -> T:
         data = await self._bodies.read(request, BODY_BYTES_MAX, "body")
         body = decode_document(
             data, request.content_type, "body", json=kind, packed=kind, float_hook=json_numbers.parse
         )
-        return cast(_T, body)
+        return cast(T, body)
 
 
 def refuse_idempotency_key(request: web.Request, remedy: str) -> None:

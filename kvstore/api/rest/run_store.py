@@ -1,7 +1,5 @@
 """Implements `runs.store.Store` for one request, with its caller's grants and its deadline."""
 
-from __future__ import annotations
-
 import asyncio
 import secrets
 from collections.abc import Iterable, Iterator

@@ -4,8 +4,6 @@ Invariant: a message's `id` is its event's position, so Last-Event-ID resumes ex
 Invariant: events are read only as fast as the client takes them.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator, Callable, Sequence
 from contextlib import aclosing

@@ -3,8 +3,6 @@
 Invariant: as with runs, everything is read and written as the caller, who needs a grant on all of `workflows/`.
 """
 
-from __future__ import annotations
-
 import secrets
 
 from aiohttp import web

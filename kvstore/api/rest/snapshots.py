@@ -1,7 +1,5 @@
 """Takes, renews and releases snapshots (/v1/snapshots), and checks the tokens that reads present."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 
 import msgspec

@@ -1,7 +1,5 @@
 """Endpoints for `kvctl standby`: the cluster's role, a standby's progress, and the writes of its applier."""
 
-from __future__ import annotations
-
 import msgspec
 from aiohttp import web
 

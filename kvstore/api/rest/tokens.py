@@ -1,8 +1,6 @@
 """Credentials: /v1/tokens manages them, /v1/policy exports and imports them, and /v1/whoami shows the caller's."""
 
-from __future__ import annotations
-
-from typing import TypeVar, cast
+from typing import cast
 
 import msgspec
 from aiohttp import web
@@ -19,7 +17,6 @@ from kvstore.meta.policy_edits import NO_CREDENTIAL
 from kvstore.service.protocol import Credentials
 
 _BODY_BYTES_MAX = 256 * KIB
-_T = TypeVar("_T")
 
 
 class TokenEndpoint:
@@ -61,9 +58,9 @@ class TokenEndpoint:
         policy = await self._body(request, PolicyDocument, REQUEST_BYTES_MAX)
         return document(request, await self._credentials.import_policy(policy, dry_run=dry_run == b"true"))
 
-    async def _body(
-        self, request: web.Request, kind: type[_T], bytes_max: int = _BODY_BYTES_MAX, *, default: bytes = b""
-    ) -> _T:
+    async def _body[T](
+        self, request: web.Request, kind: type[T], bytes_max: int = _BODY_BYTES_MAX, *, default: bytes = b""
+    ) -> T:
         data = await self._bodies.read(request, bytes_max, "body")
         return decode_json(msgspec.json.Decoder(kind).decode, data or default, "body")
 

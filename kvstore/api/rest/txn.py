@@ -3,8 +3,6 @@
 A transaction's failed compare is a 200 response, because `else` has run. A batch's failed cas is a conflict.
 """
 
-from __future__ import annotations
-
 from functools import partial
 
 from aiohttp import web

@@ -6,11 +6,9 @@ Invariant: a field that is unknown or out of place is refused, so a mistake neve
            refuses null too; in a batch, null means omitted.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from functools import partial
-from typing import Any, Generic, Literal, TypeVar, get_args
+from typing import Any, Literal, get_args
 
 import msgspec
 
@@ -34,19 +32,17 @@ _LEAST: dict[str, int] = {"limit": 1} | {name: 0 for name in NUMBERS}
 
 _Fields = dict[str, Any]
 """An object's fields. Each is removed when it is used, and none may remain."""
-_T = TypeVar("_T")
-_C = TypeVar("_C")
 
 
-class Document(msgspec.Struct, Generic[_C, _T], forbid_unknown_fields=True):
-    compare: list[_C] = []
-    then: list[_T] = []
-    otherwise: list[_T] = msgspec.field(default_factory=list, name="else")
+class Document[C, T](msgspec.Struct, forbid_unknown_fields=True):
+    compare: list[C] = []
+    then: list[T] = []
+    otherwise: list[T] = msgspec.field(default_factory=list, name="else")
     results: bool = True
 
 
-class BatchDocument(msgspec.Struct, Generic[_T], forbid_unknown_fields=True):
-    operations: list[_T]
+class BatchDocument[T](msgspec.Struct, forbid_unknown_fields=True):
+    operations: list[T]
 
 
 def _shape(*binary: str, packed: bool, nullable: bool = False, **fields: Any) -> Any:
@@ -103,9 +99,9 @@ def batch_of(document: BatchDocument[Any], limits: Limits) -> Steps[list[ops.Bat
     return (yield from _each("operations", document.operations, convert, limits.batch_operations_max, "operation {1}"))
 
 
-def _each(
-    name: str, given: list[msgspec.Struct], convert: Callable[[_Fields], _T], most: int, place: str = "{0}[{1}]"
-) -> Steps[list[_T]]:
+def _each[T](
+    name: str, given: list[msgspec.Struct], convert: Callable[[_Fields], T], most: int, place: str = "{0}[{1}]"
+) -> Steps[list[T]]:
     """Convert the array `name`. `place` formats that name and an index for error messages."""
     if len(given) > most:
         raise TooLarge(f"{name} has {len(given)} entries; at most {most} are allowed")

@@ -5,8 +5,6 @@ Invariant: all callers share one gathering, and a result is reused for a time th
 Invariant: it needs no quorum, and a member that does not answer delays it by at most RECORD_SECONDS.
 """
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import suppress
 from functools import partial

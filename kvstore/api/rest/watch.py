@@ -7,8 +7,6 @@ Invariant: a message's `id` is the token that resumes the watch exactly after th
 Invariant: an event lacks an `id` only if the last one is too long for Last-Event-ID, which thus never repeats one.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from collections.abc import Awaitable, Callable, Iterable, Iterator, Mapping

@@ -3,8 +3,6 @@
 Invariant: runs are read and written as the caller, so these routes allow nothing that /v1/kv would refuse.
 """
 
-from __future__ import annotations
-
 import secrets
 
 from aiohttp import web

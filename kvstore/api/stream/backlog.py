@@ -5,8 +5,6 @@ Invariant: it holds one decoded message, and further ones up to MESSAGES_MAX, or
            the pool is full, it holds UNMETERED_BYTES plus one message.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Iterable
 
@@ -99,6 +97,6 @@ def _renews(operations: msgspec.Raw) -> bool:
         return False
     try:
         _decode_renewals(operations)
-    except (msgspec.DecodeError, UnicodeDecodeError, RecursionError):
+    except msgspec.DecodeError, UnicodeDecodeError, RecursionError:
         return False
     return True

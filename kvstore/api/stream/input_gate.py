@@ -6,8 +6,6 @@ Invariant: while the pool is full, one stream per keyspace may still complete it
            Otherwise incomplete messages could fill the pool and wait for each other.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 

@@ -16,8 +16,6 @@ Invariant: at most one request waits for a route change, and it blocks no others
 Invariant: bad input never raises. It gets one Refused with id 0, and the connection closes.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator
 from dataclasses import asdict

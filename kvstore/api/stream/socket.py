@@ -11,8 +11,6 @@ Invariant: a client that is silent for two heartbeats despite a ping is disconne
            reading.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import time

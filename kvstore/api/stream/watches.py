@@ -3,8 +3,6 @@
 Invariant: watches add no changes to a connection with OUT_BYTES_MAX of unsent replies, whatever credit they have.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 

@@ -1,7 +1,5 @@
 """kvctl certs: create a CA, node certificates and client certificates. Works offline."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable
 from pathlib import Path

@@ -4,8 +4,6 @@ Invariant: the JSON of `members`, `shards` and `routes` has the REST API's field
            (docs/scripting.md).
 """
 
-from __future__ import annotations
-
 import asyncio
 from base64 import b64encode
 from collections.abc import Sequence

@@ -1,7 +1,5 @@
 """kvctl defrag: return unused disk space to the file system, one node at a time."""
 
-from __future__ import annotations
-
 from urllib.parse import quote
 
 import click

@@ -1,7 +1,5 @@
 """kvctl requirements: show or remove the protections without which the members refuse to start."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from pathlib import Path
 

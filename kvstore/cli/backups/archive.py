@@ -1,7 +1,5 @@
 """`kvctl archive`."""
 
-from __future__ import annotations
-
 import click
 
 from kvstore.cli.backups.archive_follow import cut, follow

@@ -1,7 +1,5 @@
 """`kvctl archive follow` and `kvctl archive cut`: the commands that write cuts."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import random

@@ -1,7 +1,5 @@
 """`kvctl archive forget`."""
 
-from __future__ import annotations
-
 from urllib.parse import quote
 
 import click

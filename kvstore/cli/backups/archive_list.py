@@ -1,7 +1,5 @@
 """`kvctl archive list`."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass, replace
 from itertools import pairwise
 from typing import Any

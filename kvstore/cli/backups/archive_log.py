@@ -3,8 +3,6 @@
 Invariant: a log that is closed, full or not read does not stop the archive. See system/queued_output.
 """
 
-from __future__ import annotations
-
 import logging
 import sys
 from collections.abc import Iterator

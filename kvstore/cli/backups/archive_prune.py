@@ -1,7 +1,5 @@
 """`kvctl archive prune`, and the --retain option that it shares with `follow`."""
 
-from __future__ import annotations
-
 import time
 from typing import NamedTuple
 

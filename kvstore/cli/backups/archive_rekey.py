@@ -4,8 +4,6 @@ Invariant: the old keys are called unnecessary only after the whole archive was 
            miss the files of a disk that is not mounted.
 """
 
-from __future__ import annotations
-
 import functools
 
 import click

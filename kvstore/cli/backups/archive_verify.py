@@ -1,7 +1,5 @@
 """`kvctl archive verify`."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Collection
 
@@ -90,7 +88,7 @@ async def _verify_all(url: str, stores: dict[str, Store]) -> tuple[Report, list[
     """
     try:
         without_cut = await _without_cut(stores.values())
-    except (BackupDamaged, KeyMismatch, NoArchive):
+    except BackupDamaged, KeyMismatch, NoArchive:
         if (report := verify_histories(url, stores, Report())).problems:
             return report, []
         without_cut = await _without_cut(stores.values())  # a follower has only just created the archive

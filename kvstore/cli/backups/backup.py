@@ -3,8 +3,6 @@
 Invariant: a backup passes verification only once it is complete; rerunning an interrupted backup resumes it.
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 import time
@@ -175,7 +173,7 @@ async def _bytes_of(rest: Rest) -> int | None:
             for shard in shards:
                 if shard["keyspace"] != "_system":
                     sizes[shard["id"]] = max(sizes.get(shard["id"], 0), int(shard["approximate_bytes"]))
-    except (CommandFailed, NotReached, KeyError, TypeError):
+    except CommandFailed, NotReached, KeyError, TypeError:
         return None
     return sum(sizes.values()) or None
 

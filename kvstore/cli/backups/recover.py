@@ -3,15 +3,12 @@
 Invariant: only `apply` without --dry-run modifies a data directory, and only after confirmation.
 """
 
-from __future__ import annotations
-
 import os
 import random
 import time
 from collections import Counter
 from collections.abc import Sequence
 from pathlib import Path
-from typing import TypeVar
 
 import click
 import msgspec
@@ -43,8 +40,6 @@ If you have a recent backup, kvctl restore into a new cluster is safer."""
 FILE_BYTES_MAX = 256 * MIB
 SHOWN_MAX = 20  # findings of each kind in a summary
 
-Read = TypeVar("Read", NodeSurvey, RecoveryPlan)
-
 
 @click.group(short_help="Recover offline from permanent quorum loss.")
 def recover() -> None:
@@ -60,7 +55,7 @@ def recover() -> None:
     """
 
 
-def _read(path: Path, kind: type[Read]) -> Read:
+def _read[Read: (NodeSurvey, RecoveryPlan)](path: Path, kind: type[Read]) -> Read:
     try:
         found = msgspec.json.decode(decode_text(read_bounded(path, FILE_BYTES_MAX)), type=kind)
     except OSError as error:

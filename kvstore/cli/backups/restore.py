@@ -1,7 +1,5 @@
 """`kvctl restore`: selects a backup or an archive's cuts, and reports the result. kvstore/restore does the work."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import shlex

@@ -4,8 +4,6 @@ Invariant: nothing is written before the absolute time has been printed, so that
 Invariant: the exit code is 1 only if nothing was written.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import sys

@@ -1,7 +1,5 @@
 """`kvctl standby`. kvstore/standby does the work."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import time

@@ -1,7 +1,5 @@
 """The options that say how to reach and decrypt a backup or an archive."""
 
-from __future__ import annotations
-
 import functools
 from collections.abc import Callable
 from contextlib import suppress

@@ -8,8 +8,6 @@ Invariant: no request is sent, and no commit succeeds, once its lock may have be
            can still arrive late: the server checks no fencing token.
 """
 
-from __future__ import annotations
-
 import functools
 import hashlib
 from collections.abc import AsyncIterator, Callable, Iterator

@@ -4,8 +4,6 @@ Invariant: the JSON output keeps the public fields ops_per_second, errors and la
 Invariant: only keys under `kvctl-bench/` are modified, and they are deleted at the end unless --keep is given.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import itertools
@@ -13,7 +11,7 @@ import sys
 import time
 from collections.abc import AsyncIterator, Coroutine, Iterable, Sequence
 from dataclasses import asdict
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import TYPE_CHECKING, Any
 
 import click
 
@@ -38,7 +36,6 @@ TABLE_FIGURES = ("p50", "p90", "p99", "p99_9", "max")
 PERCENTILES = (("p50", 50.0), ("p90", 90.0), ("p99", 99.0), ("p99_9", 99.9))
 
 
-T = TypeVar("T")
 Generators = Sequence[Generator | ChildGenerator]
 
 
@@ -155,7 +152,7 @@ async def _generators(target: Target, client: Client, setup: Setup) -> AsyncIter
         await generator.stop()
 
 
-async def _together(calls: Iterable[Coroutine[Any, Any, T]]) -> list[T]:
+async def _together[T](calls: Iterable[Coroutine[Any, Any, T]]) -> list[T]:
     with first_error():
         async with asyncio.TaskGroup() as group:
             tasks = [group.create_task(call) for call in calls]

@@ -4,8 +4,6 @@ Invariant: the shares of all processes add up to the setup, and no two processes
 Invariant: `stop` returns only once no operation is in flight, so that no write follows the deletion of the keys.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import random

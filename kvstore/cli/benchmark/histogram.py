@@ -9,8 +9,6 @@ Invariant: a percentile is given as the highest value of its bucket, but never a
 Source: the layout is that of Gil Tene's HdrHistogram.
 """
 
-from __future__ import annotations
-
 SUB_BITS = 7
 SUB = 1 << SUB_BITS
 VALUE_MAX = (1 << 42) - 1  # 73 minutes

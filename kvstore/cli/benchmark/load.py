@@ -7,8 +7,6 @@ Invariant: an operation counts in the interval in which it completes. Latency co
 Invariant: the callers of a process share one client, so their operations are batched as in a real service.
 """
 
-from __future__ import annotations
-
 import asyncio
 import random
 import time

@@ -4,8 +4,6 @@ Invariant: a child stops when its input ends, so none outlives a killed parent b
 Invariant: credentials reach a child through its input and its environment, never through its arguments.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import os

@@ -13,8 +13,6 @@ Invariant: the sequence of a plan depends on the workload, the numbers and the s
 Invariant: reads name only keys of [0, loaded) or keys whose insert was given out before.
 """
 
-from __future__ import annotations
-
 import itertools
 import random
 from collections.abc import Callable, Iterator

@@ -9,8 +9,6 @@ Invariant: a chooser of n keys gives integers in [0, n).
 Invariant: `scatter` is a bijection on [0, n): popular ranks lie all over the keys, none are merged (as a hash does).
 """
 
-from __future__ import annotations
-
 import math
 import random
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """Starts and controls the command of `kvctl lock`. job_guard.py describes the processes involved."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import signal

@@ -11,8 +11,6 @@ Invariant: the job is killed at the last deadline that kvctl sent, whatever has 
 Invariant: the report pipe closes only when the job has ended. If relay or guard is killed, the other ends the job.
 """
 
-from __future__ import annotations
-
 import ctypes
 import errno
 import math
@@ -170,7 +168,7 @@ class Guard:
                         self._forward(number, to_group)
                     case ("lost",):
                         lost = True
-        except (EOFError, OSError):
+        except EOFError, OSError:
             self._orders.close()
         if self._orders.closed or now() >= self._deadline - self._plan.notice:
             self._stop(min(self._deadline, now() + self._plan.kill_after))
@@ -248,7 +246,7 @@ def main() -> None:
         signal.signal(signal.SIGINT, signal.SIG_DFL)
     try:
         plan = JobSpec(*orders.recv())
-    except (EOFError, OSError):
+    except EOFError, OSError:
         return
     job = Descendants()
     relay_end, guard_end = Pipe()

@@ -1,7 +1,5 @@
 """`kvctl lease`: grants, renews, inspects and revokes leases."""
 
-from __future__ import annotations
-
 import asyncio
 import math
 from typing import TYPE_CHECKING, Any

@@ -3,8 +3,6 @@
 Invariant: the lock is released only after the command and all its descendants have exited.
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 import signal

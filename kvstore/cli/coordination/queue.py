@@ -1,7 +1,5 @@
 """`kvctl queue`: adds messages to queues, counts them, and handles dead letters."""
 
-from __future__ import annotations
-
 from dataclasses import asdict
 from typing import TYPE_CHECKING
 

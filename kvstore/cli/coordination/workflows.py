@@ -1,7 +1,5 @@
 """`kvctl workflows`: starts, inspects and controls workflow runs."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from contextlib import suppress
 from typing import TYPE_CHECKING, Any

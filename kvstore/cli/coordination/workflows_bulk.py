@@ -3,8 +3,6 @@
 Invariant: only listed runs change, and each only if it is still the same run and still matches.
 """
 
-from __future__ import annotations
-
 import asyncio
 import sys
 from collections import Counter

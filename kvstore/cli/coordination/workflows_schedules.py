@@ -1,7 +1,5 @@
 """`kvctl workflows schedules`: lists, creates, pauses, resumes and deletes the schedules of workflows."""
 
-from __future__ import annotations
-
 from contextlib import suppress
 from typing import TYPE_CHECKING, Any
 

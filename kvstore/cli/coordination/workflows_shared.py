@@ -1,7 +1,5 @@
 """The options, the connection and the messages that the commands for runs and for schedules share."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager
 from typing import TYPE_CHECKING, Any

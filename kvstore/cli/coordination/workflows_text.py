@@ -1,7 +1,5 @@
 """Prints workflow runs and schedules as text. Every stored string is escaped before it reaches the terminal."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from datetime import UTC, datetime
 from typing import Any

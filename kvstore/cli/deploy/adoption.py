@@ -5,13 +5,11 @@ Invariant: the bundle keeps each host's secrets, certificate and settings, so no
 Invariant: the cluster is only read. It must accept the copies' credentials, and each running member needs a copy.
 """
 
-from __future__ import annotations
-
 import secrets
 from collections.abc import Hashable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
-from typing import Any, TypeVar
+from typing import Any
 
 import msgspec
 from cryptography import x509
@@ -40,8 +38,6 @@ from kvstore.meta.policy import derive_secrets
 from kvstore.remote.rest import Rest
 from kvstore.transport.certificates import hosts_of
 
-_H = TypeVar("_H", bound=Hashable)
-
 
 @dataclass(frozen=True, slots=True)
 class Adoption:
@@ -63,7 +59,7 @@ async def adopt(copies: Sequence[HostCopy], *, seconds: float, allow_http: bool)
     return Adoption(bundle, files, [*_compare_members(bundle, members), *_warnings(copies)])
 
 
-def _agreed(what: str, values: Mapping[str, _H | None]) -> _H | None:
+def _agreed[H: Hashable](what: str, values: Mapping[str, H | None]) -> H | None:
     """The value of all hosts that have one."""
     holders = {value: name for name, value in values.items() if value}
     if len(holders) > 1:

@@ -3,8 +3,6 @@
 Invariant: an option that is left out keeps the bundle's value, so any run can be repeated.
 """
 
-from __future__ import annotations
-
 import secrets
 import shlex
 from collections import Counter

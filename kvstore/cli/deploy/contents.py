@@ -1,7 +1,5 @@
 """The files that `kvctl bundle` derives from a bundle's description and secrets. Nothing here touches the bundle."""
 
-from __future__ import annotations
-
 import json
 import shlex
 from collections.abc import Mapping

@@ -3,8 +3,6 @@
 Invariant: every instance is valid, and its texts need no quoting in a unit file, a shell or a file name.
 """
 
-from __future__ import annotations
-
 import ipaddress
 import re
 from contextlib import suppress

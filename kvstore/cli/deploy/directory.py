@@ -5,8 +5,6 @@ Invariant: everything is read and checked before the first write, so a refusal c
 Invariant: only the owner can read any part of a bundle.
 """
 
-from __future__ import annotations
-
 import os
 import re
 import secrets
@@ -15,7 +13,6 @@ from collections.abc import Callable, Iterator
 from contextlib import suppress
 from dataclasses import dataclass, field
 from pathlib import Path
-from typing import TypeVar
 
 import msgspec
 from cryptography import x509
@@ -41,7 +38,6 @@ from kvstore.cli.text_input import read_bounded
 from kvstore.system.private_files import create_private, make_private_directory
 from kvstore.transport.certificates import KeyPair, Validity, hosts_of, make_ca, make_node, validity_of
 
-_T = TypeVar("_T")
 _CA_KEY = f"{SECRETS}/ca.key"
 _GIVEN = (SECRETS, f"{SECRETS}/ca.crt", _CA_KEY)  # what a new bundle's directory may hold
 CA_KEY_HINT = f"copy the key to {_CA_KEY}, or if it is lost, rotate the CA as docs/hosts.md describes"
@@ -144,7 +140,7 @@ class BundleDirectory:
     def _read(self, name: str) -> bytes:
         return self._new[name] if name in self._new else read_bounded(self.path / name, MIB)
 
-    def _parse(self, name: str, parse: Callable[[bytes], _T]) -> _T:
+    def _parse[T](self, name: str, parse: Callable[[bytes], T]) -> T:
         try:
             return parse(self._read(name))
         except (ValueError, RecursionError) as error:
@@ -168,7 +164,7 @@ class BundleDirectory:
             pair = KeyPair(self._read(f"{host.name}/node.crt"), self._read(f"{host.name}/node.key"))
             certificate = x509.load_pem_x509_certificate(pair.cert)
             return pair if all(_is_valid_for(certificate, name) for name in names) else None
-        except (FileNotFoundError, ValueError):
+        except FileNotFoundError, ValueError:
             return None
 
     def _lockouts(self, host: Host, pair: KeyPair, known: Secrets) -> Iterator[str]:

@@ -3,8 +3,6 @@
 Invariant: only files inside the copy are read, whatever paths its settings name.
 """
 
-from __future__ import annotations
-
 import shlex
 from dataclasses import dataclass
 from pathlib import Path, PurePosixPath

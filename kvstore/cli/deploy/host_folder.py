@@ -4,8 +4,6 @@ Invariant: a folder is checked as a node would check it, before any of its files
 Invariant: a file is replaced in one step, and only root and its service can ever read it.
 """
 
-from __future__ import annotations
-
 import grp
 import os
 import sysconfig
@@ -80,7 +78,7 @@ def installed_listen(record: HostRecord) -> str:
     try:
         listen = str(read_file(NODE_TOML)["listen"])
         split_address(listen)
-    except (StartRefused, KeyError):
+    except StartRefused, KeyError:
         return node_settings.listen(record.host)
     return listen
 

@@ -5,8 +5,6 @@ Invariant: if a running node or follower refuses its new settings, it gets the p
 Invariant: the commands report only what they have seen, and can be repeated after an interruption at any point.
 """
 
-from __future__ import annotations
-
 import asyncio
 import fcntl
 import math
@@ -207,7 +205,7 @@ class Installation:
         try:
             if trust.extends(trust_in(INSTALLED)):
                 return
-        except (OSError, ValueError):  # damaged files must be replaceable
+        except OSError, ValueError:  # damaged files must be replaceable
             return
 
         async def check() -> None:
@@ -411,7 +409,7 @@ def _check_program(user: str) -> None:
         subprocess.run(
             command, user=user, group=user, extra_groups=[], cwd="/", env={}, capture_output=True, check=True
         )
-    except (OSError, subprocess.CalledProcessError):
+    except OSError, subprocess.CalledProcessError:
         raise InstallFailed(f"the user {user} cannot run {command[0]}: try chmod -R go+rX {sys.prefix}") from None
 
 

@@ -5,14 +5,12 @@ Invariant: hosts that are installed at the same time stop one after another. A h
            a key in the cluster, which outlasts its stop. From then on, `can_stop` itself refuses the others.
 """
 
-from __future__ import annotations
-
 import asyncio
 import ssl
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
 import aiohttp
 import msgspec
@@ -32,8 +30,6 @@ from kvstore.remote.archive_reports import location_of
 from kvstore.remote.failure import CommandFailed
 from kvstore.remote.rest import Rest, describe, read_answer
 
-T = TypeVar("T")
-
 REQUEST_SECONDS = 10.0
 PAUSE_SECONDS = 0.3
 STOP_LOCK = f"/v1/kv/{LOCK_KEYSPACE}/stopping-host"
@@ -44,7 +40,7 @@ class NotYet(Exception):
     """What is being waited for has not happened. The message says why."""
 
 
-async def wait_for(check: Callable[[], Awaitable[T]], seconds: float) -> T:
+async def wait_for[T](check: Callable[[], Awaitable[T]], seconds: float) -> T:
     """Repeat `check` until it raises no NotYet. After `seconds`, raises the last one."""
     now = asyncio.get_running_loop().time
     deadline = now() + seconds
@@ -85,7 +81,7 @@ class LocalHost:
     def _rest(self) -> Rest:
         return Rest(tuple(self._urls[:1]), timeout=REQUEST_SECONDS, credentials=self._credentials())
 
-    async def _ask(self, path: str, kind: type[T], *, node: int = 0, method: str = "GET", **options: Any) -> T:
+    async def _ask[T](self, path: str, kind: type[T], *, node: int = 0, method: str = "GET", **options: Any) -> T:
         timeout = aiohttp.ClientTimeout(total=REQUEST_SECONDS)
         try:
             async with (

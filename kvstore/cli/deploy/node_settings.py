@@ -1,7 +1,5 @@
 """A bundle's settings.toml, which the operator edits, and the node.toml that each host gets from it."""
 
-from __future__ import annotations
-
 import difflib
 import json
 import tomllib

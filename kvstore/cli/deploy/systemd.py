@@ -1,7 +1,5 @@
 """Controls a systemd service through `systemctl`."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 import time

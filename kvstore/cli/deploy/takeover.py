@@ -4,8 +4,6 @@ Invariant: a folder takes over a node only if it would start the same node: with
            and with each of its settings. They are read from the process, because its flags and variables count too.
 """
 
-from __future__ import annotations
-
 import os
 import shutil
 from collections.abc import Iterator

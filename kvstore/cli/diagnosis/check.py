@@ -1,7 +1,5 @@
 """`kvctl check`: compare the replicas of shards now. The JSON output is a list of the REST API's reports."""
 
-from __future__ import annotations
-
 import sys
 from collections import Counter
 from collections.abc import AsyncIterator, Sequence

@@ -8,8 +8,6 @@ Invariant: every node alert has a check (tests/cli/test_doctor_coverage), and a 
 Invariant: replicas are counted over `Evidence.groups`, which includes the meta group.
 """
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Iterator, Sequence
 from dataclasses import asdict, replace

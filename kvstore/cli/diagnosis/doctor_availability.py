@@ -1,7 +1,5 @@
 """Doctor's checks of what is down: quorums, leaders and nodes."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator, Sequence
 
 from kvstore.api.dashboard.standing import Trouble

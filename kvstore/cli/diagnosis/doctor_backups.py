@@ -1,7 +1,5 @@
 """The checks of `kvctl doctor` for archives, standbys and restores."""
 
-from __future__ import annotations
-
 import shlex
 from collections.abc import Iterator
 

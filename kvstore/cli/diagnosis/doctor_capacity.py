@@ -1,7 +1,5 @@
 """Doctor's checks of capacity: disk space, latency, overload and key groups that cannot be split."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 from kvstore.api.dashboard.keyspace_load import demand, is_shedding

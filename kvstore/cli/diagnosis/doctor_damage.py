@@ -4,8 +4,6 @@ Invariant: no advice removes a replica or a directory while damage is unrepaired
 Invariant: a finding's detail may quote a key, so it is printed without control characters.
 """
 
-from __future__ import annotations
-
 import shlex
 from collections import Counter
 from collections.abc import Iterator, Sequence

@@ -3,8 +3,6 @@
 Read latency is measured here. Write latency comes from the leader's metrics, so nothing is written.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import re
@@ -123,7 +121,7 @@ async def _median_ms(rest: Rest, url: str, path: str) -> float | None:
         try:
             async with asyncio.timeout(5.0):
                 await rest.get_from(url, path, object)
-        except (CommandFailed, NotReached, TimeoutError):
+        except CommandFailed, NotReached, TimeoutError:
             return None
         taken.append(time.perf_counter() - began)
     return round(sorted(taken)[ROUNDS // 2] * 1_000, 3)

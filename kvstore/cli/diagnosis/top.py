@@ -3,8 +3,6 @@
 Invariant: without a terminal, the table view is printed once, as plain lines.
 """
 
-from __future__ import annotations
-
 import math
 import sys
 import time

@@ -3,8 +3,6 @@
 Invariant: a value reaches a terminal unescaped only with `get --raw`. A pipe gets the exact bytes from any `get`.
 """
 
-from __future__ import annotations
-
 import base64
 import os
 import sys

@@ -1,7 +1,5 @@
 """`kvctl history`: lists the retained changes of a key or a range."""
 
-from __future__ import annotations
-
 from datetime import datetime
 from typing import Any
 

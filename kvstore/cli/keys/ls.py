@@ -3,8 +3,6 @@
 Invariant: keys are escaped, so that one cannot control the terminal or take more than one line.
 """
 
-from __future__ import annotations
-
 import shlex
 from datetime import datetime
 

@@ -1,7 +1,5 @@
 """`kvctl ttl`: reads, sets or removes a key's time to live."""
 
-from __future__ import annotations
-
 import math
 from typing import TYPE_CHECKING
 

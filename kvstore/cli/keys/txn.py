@@ -1,7 +1,5 @@
 """`kvctl txn`: runs the compare/then/else document of POST /v1/txn."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Iterator
 from typing import Any, BinaryIO

@@ -4,8 +4,6 @@ Invariant: an event is one line, flushed before the next event is taken. The res
            therefore continues exactly after the last line.
 """
 
-from __future__ import annotations
-
 import asyncio
 import math
 import select
@@ -103,7 +101,7 @@ async def _follow(
                 await asyncio.sleep(0)  # lets Ctrl-C interrupt a backlog
             elif _reader_has_exited():
                 raise BrokenPipeError
-    except (Compacted, Invalid):
+    except Compacted, Invalid:
         raise  # the token is of no use
     except KVError as error:
         raise _resumable(failure.from_error(error, reading=True), events) from None

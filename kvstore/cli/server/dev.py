@@ -5,8 +5,6 @@ Nodes are not restarted, so that users can observe failures. An exit is reported
 Invariant: on exit, all nodes have stopped and a temporary data directory has been removed.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import shlex
@@ -188,7 +186,7 @@ class Dev:
         try:
             async with session.get(f"{node.url}/v1/status") as response:
                 status = documents.checked(await response.json(), documents.Status)
-        except (aiohttp.ClientError, OSError, ValueError):
+        except aiohttp.ClientError, OSError, ValueError:
             known = next(view for view in self.views if view.name == node.name)
             return NodeView(node.name, node.address, up=False, note="no answer" if known.up or known.note else "")
         return node_view(status, address=node.address)

@@ -6,8 +6,6 @@ Invariant: a temporary data folder is removed at the end; one left by a parent t
 Invariant: no folder is removed under a running node. One that the user restarted in a temporary folder is stopped.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import fcntl

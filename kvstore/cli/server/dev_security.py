@@ -1,7 +1,5 @@
 """The TLS and authentication files of `kvstore dev`, as its nodes, its live view and its examples use them."""
 
-from __future__ import annotations
-
 from dataclasses import asdict, dataclass
 from pathlib import Path
 from ssl import SSLContext

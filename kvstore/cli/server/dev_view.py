@@ -3,8 +3,6 @@
 Invariant: without a terminal, only complete lines are printed, each flushed immediately.
 """
 
-from __future__ import annotations
-
 import shlex
 import shutil
 import sys

@@ -3,8 +3,6 @@
 Invariant: a derived budget leaves room for the page cache, which counts towards a cgroup's limit too.
 """
 
-from __future__ import annotations
-
 import os
 from collections.abc import Callable
 from pathlib import Path

@@ -4,8 +4,6 @@ Invariant: only a node that has just founded its cluster adds them, so a later s
            was revoked. Every founder does, so they are missing only if all founders stop before the first election.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from pathlib import Path
@@ -44,7 +42,7 @@ async def add_credentials(node: Node, document: PolicyDocument | None) -> None:
     while True:
         try:
             await node.admin.credentials.import_policy(document, dry_run=False)
-        except (Overloaded, Timeout, Unavailable):
+        except Overloaded, Timeout, Unavailable:
             await asyncio.sleep(RETRY_SECONDS)
             continue
         except KVError as error:

@@ -5,8 +5,6 @@ Invariant: one record is one line, whatever a message contains; a traceback stay
 Invariant: no character that controls a terminal, ends a line or reverses text is written as it is.
 """
 
-from __future__ import annotations
-
 import json
 import logging
 import re
@@ -79,7 +77,7 @@ class JsonFormatter(logging.Formatter):
             line["exception"] = self.formatException(record.exc_info)
         try:
             text = msgspec.json.encode(line, enc_hook=_plain).decode()
-        except (TypeError, UnicodeEncodeError):  # a key of None, or a file name that is not UTF-8
+        except TypeError, UnicodeEncodeError:  # a key of None, or a file name that is not UTF-8
             text = json.dumps(line, default=_plain)
         return _CONTROL.sub(lambda match: f"\\u{ord(match[0]):04x}", text)
 

@@ -1,7 +1,5 @@
 """Reads the root token file: one token, or two during rotation. Lines that start with # are comments."""
 
-from __future__ import annotations
-
 import logging
 import re
 from collections.abc import Callable, Sequence

@@ -10,8 +10,6 @@ Invariant: a crash writes no core dump.
 Exit codes: 0 stopped on request, 1 fatal error, 2 refused to start, 75 could not start for a reason that may pass.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 import logging

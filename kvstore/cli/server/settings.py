@@ -7,8 +7,6 @@ Invariant: `resolve` returns a valid configuration, or raises StartRefused namin
 Invariant: a setting in the file is never taken for a label or a member, which would silently leave it unset.
 """
 
-from __future__ import annotations
-
 import difflib
 import tomllib
 import unicodedata
@@ -71,7 +69,7 @@ def _number(raw: Any) -> int:
     try:
         if not isinstance(raw, bool | float):
             return int(raw)
-    except (TypeError, ValueError):
+    except TypeError, ValueError:
         pass
     raise ValueError(f"{raw!r} is not a whole number")
 
@@ -80,7 +78,7 @@ def _seconds(raw: Any) -> float:
     try:
         if not isinstance(raw, bool):
             return float(raw)
-    except (TypeError, ValueError, OverflowError):
+    except TypeError, ValueError, OverflowError:
         pass
     raise ValueError(f"{raw!r} is not a number")
 

@@ -1,7 +1,5 @@
 """`kvstore worker`: executes workflows until it receives a signal."""
 
-from __future__ import annotations
-
 import asyncio
 import functools
 import logging

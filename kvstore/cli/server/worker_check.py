@@ -1,7 +1,5 @@
 """`kvstore worker --check`: prints which unfinished runs the code cannot continue."""
 
-from __future__ import annotations
-
 from dataclasses import asdict
 
 import click

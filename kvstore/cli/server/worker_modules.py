@@ -1,7 +1,5 @@
 """Imports the modules named on the command line of `kvstore worker`, and finds their workflows."""
 
-from __future__ import annotations
-
 import importlib
 import sys
 import traceback

@@ -7,8 +7,6 @@ Invariant: only a signal leads to exit code 0.
 Invariant: a process that only a restart can make useful again ends.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextvars
 import faulthandler

@@ -4,8 +4,6 @@ Invariant: the header row decides the separator, and a row with another number o
            contains an unquoted separator is therefore never silently cut short.
 """
 
-from __future__ import annotations
-
 import csv
 import re
 from collections.abc import Callable, Iterator, Sequence

@@ -6,8 +6,6 @@ Invariant: the whole file is checked, also against the limits, before the source
 Invariant: a page of keys is returned only if the file was unchanged after its values had been read.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import io

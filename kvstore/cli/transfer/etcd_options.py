@@ -1,7 +1,5 @@
 """The options of `kvctl import --from-etcd`."""
 
-from __future__ import annotations
-
 import os
 import ssl
 from collections.abc import Callable

@@ -4,13 +4,11 @@ Invariant: the source is only read, and its credentials go to no other address.
 Invariant: no response takes more than RESPONSE_BYTES_MAX of memory before it is decoded.
 """
 
-from __future__ import annotations
-
 import asyncio
 import ssl
 from collections.abc import AsyncIterator, Iterator
 from contextlib import asynccontextmanager
-from typing import Annotated, Any, TypeVar
+from typing import Annotated, Any
 
 import aiohttp
 import msgspec
@@ -23,7 +21,6 @@ from kvstore.operations.leases import LEASE_TTL_MS_MAX
 from kvstore.remote.failure import CommandFailed
 from kvstore.remote.rest import describe
 
-T = TypeVar("T")
 _Counter = Annotated[int, msgspec.Meta(ge=0, le=(1 << 63) - 1)]
 
 RESPONSE_BYTES_MAX = 64 * MIB
@@ -137,7 +134,7 @@ class EtcdSource:
         """None: the leases are being renewed, so each starts its full TTL."""
         return iter(())
 
-    async def _call(self, route: str, body: dict[str, Any], kind: type[T]) -> T:
+    async def _call[T](self, route: str, body: dict[str, Any], kind: type[T]) -> T:
         pauses = iter(RETRY_SECONDS)
         while True:
             try:
@@ -152,7 +149,7 @@ class EtcdSource:
                     self._token = ""
                 await asyncio.sleep(pause)
 
-    async def _post(self, route: str, body: dict[str, Any], kind: type[T]) -> T:
+    async def _post[T](self, route: str, body: dict[str, Any], kind: type[T]) -> T:
         where = f"etcd at {self._url}"
         headers = {"Content-Type": "application/json"} | ({"Authorization": self._token} if self._token else {})
         data = bytearray()
@@ -184,7 +181,7 @@ def _range(start: bytes, end: bytes, revision: int) -> dict[str, Any]:
 def _failure(where: str, status: int, data: bytearray) -> CommandFailed:
     try:
         message = msgspec.json.decode(data, type=_Error).message[:200]
-    except (msgspec.DecodeError, UnicodeDecodeError, RecursionError):
+    except msgspec.DecodeError, UnicodeDecodeError, RecursionError:
         message = f"HTTP {status}: {data[:200].decode(errors='replace')}"
     other = ("UNREACHABLE", "") if status in (408, 429) or status >= 500 else ("BAD_RESPONSE", _GATEWAY_HINT)
     code, hint = next((known for text, known in _FAILURES.items() if text in message), other)

@@ -5,8 +5,6 @@ Invariant: "key" and "value" are decoded from base64 only if --format says so or
            it is stored as written, with a warning.
 """
 
-from __future__ import annotations
-
 import json
 import re
 from collections.abc import Callable, Iterator
@@ -181,7 +179,7 @@ def _is_document(content: str) -> bool:
         return True
     try:
         return content.startswith("{") and json.JSONDecoder().raw_decode(content)[1] > len(first)
-    except (ValueError, RecursionError):
+    except ValueError, RecursionError:
         return False
 
 

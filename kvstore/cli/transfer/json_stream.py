@@ -5,8 +5,6 @@ Only the outer array or object is walked here; the standard library parses every
 Invariant: the buffer holds a small multiple of RECORD_CHARS_MAX, whatever the size of the document.
 """
 
-from __future__ import annotations
-
 import json
 import re
 from collections.abc import Callable, Iterator
@@ -116,7 +114,7 @@ class JsonStream:
                     raise UnreadableInput(line, f"a record is over {RECORD_CHARS_MAX} bytes, or {cause}") from None
                 if not self._fill():
                     raise UnreadableInput(line, f"the file is truncated, or {cause}") from None
-            except (RecursionError, ValueError):
+            except RecursionError, ValueError:
                 raise UnreadableInput(self._line, "JSON is nested too deeply, or a number is too long") from None
             else:
                 may_continue = _NUMBER_TAIL.match(self._buffer, end) and end - self._at <= RECORD_CHARS_MAX

@@ -4,8 +4,6 @@ Invariant: a regular file is replaced only by a complete, synced one with the sa
            followed. FIFOs, devices and inherited descriptors are written in place and never replaced.
 """
 
-from __future__ import annotations
-
 import contextlib
 import importlib
 import os

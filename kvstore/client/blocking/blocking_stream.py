@@ -3,8 +3,6 @@
 Invariant: a stream whose exchange failed or was interrupted is closed, so no call reads another call's reply.
 """
 
-from __future__ import annotations
-
 import base64
 import os
 import socket

@@ -6,8 +6,6 @@ Invariant: a channel is used only while the event loop's connection that precede
 Invariant: only the holder of `lock` uses or closes a registered stream. Nobody waits for the lock.
 """
 
-from __future__ import annotations
-
 import threading
 from contextlib import suppress
 from time import monotonic

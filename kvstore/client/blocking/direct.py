@@ -7,13 +7,11 @@ Invariant: the dispatcher continues a write with the same session, sequence numb
            first attempt may have taken effect.
 """
 
-from __future__ import annotations
-
 import os
 from collections.abc import Coroutine
 from threading import get_ident
 from time import monotonic
-from typing import Any, TypeVar
+from typing import Any
 
 import msgspec
 
@@ -32,12 +30,10 @@ from kvstore.client.network.link import Flight, Link, timeout_ms
 from kvstore.operations import Failure, Found, Get, Mutation, encode
 from kvstore.wire.stream import LINEARIZABLE, Gets, Mutate, Refused, Results
 
-T = TypeVar("T")
-
 OPERATION_BYTES_MAX = 32 * KIB  # below every node's request limit, and quick to send on a slow network
 
 
-def complete(call: Coroutine[Any, Any, T]) -> T:
+def complete[T](call: Coroutine[Any, Any, T]) -> T:
     """The result of a `Client` call that awaits only a DirectSubmitter, and therefore never suspends."""
     try:
         call.send(None)
@@ -97,7 +93,7 @@ class DirectSubmitter:
         operation.seq = number
         try:
             encoded = msgspec.Raw(encode([operation]))
-        except (TypeError, OverflowError):
+        except TypeError, OverflowError:
             return None
         if len(encoded) > OPERATION_BYTES_MAX:
             return None

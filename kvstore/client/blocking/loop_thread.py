@@ -5,20 +5,16 @@ Invariant: no caller waits for a thread that cannot answer: one that has ended, 
 Invariant: `stop` takes no lock and does not wait, so a finalizer can call it on any thread.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import sys
 from collections.abc import Callable, Coroutine
 from contextlib import AbstractAsyncContextManager, suppress
-from typing import Any, TypeVar
+from typing import Any
 
 from kvstore.base.errors import Timeout
 from kvstore.client.blocking.threads import Signal, start_loop_thread, thread_id
 from kvstore.client.forks import process_key
-
-T = TypeVar("T")
 
 FORK_CHECK_SECONDS = 0.5
 SHUTTING_DOWN = "the interpreter is shutting down: make the call earlier, for example in an atexit handler"
@@ -47,7 +43,7 @@ class LoopThread:
         if self._error is not None:
             self.close()
 
-    def call(self, work: Coroutine[Any, Any, T]) -> T:
+    def call[T](self, work: Coroutine[Any, Any, T]) -> T:
         """Run `work` on the loop and wait for it. An interrupted wait cancels it."""
         if reason := "the client is closed" if self._stopping else self.cannot_wait():
             work.close()

@@ -4,8 +4,6 @@ asyncio allows one running loop per OS thread, so a loop cannot run in a greenle
 still wait cooperatively. gevent is used only if the program has imported it.
 """
 
-from __future__ import annotations
-
 import atexit
 import socket
 import sys

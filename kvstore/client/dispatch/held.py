@@ -12,8 +12,6 @@ Invariant: only fast path frames are waited for. Batches, scans and retries are 
 Invariant: operations are released in arrival order, ahead of newer ones.
 """
 
-from __future__ import annotations
-
 from kvstore.base.shards import Route
 from kvstore.client.dispatch.pending import MUTATION, Pending
 

@@ -8,8 +8,6 @@ Invariant: every link in `links` is open, and its node serves Gets and Writes.
 Invariant: a wrong entry costs a round trip but never causes a wrong result, because the node locates each key itself.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_right
 from collections import defaultdict
 from collections.abc import Iterable

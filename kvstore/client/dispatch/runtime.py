@@ -4,8 +4,6 @@ Invariant: a session is used only by the process that created it.
 Invariant: nothing here refers to the `Client`, so a client that is dropped without `close` can be finalized.
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 import random

@@ -9,8 +9,6 @@ Invariant: a sequence number is never reused.
 Invariant: `low()` never passes a pending mutation. It may lag by up to a block, which only delays cleanup.
 """
 
-from __future__ import annotations
-
 import random
 from collections import deque
 from collections.abc import Container

@@ -3,8 +3,6 @@
 Invariant: nothing is queued unless the caller is in the process and on the event loop that opened the client.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections import deque
 from collections.abc import Iterable, Iterator

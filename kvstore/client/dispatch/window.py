@@ -7,8 +7,6 @@ Invariant: operations wait here only while the link is open, and has frames in f
 Invariant: a waiting operation has no attempt with an unknown outcome, so giving up on it is a definite failure.
 """
 
-from __future__ import annotations
-
 import math
 import random
 from collections import deque

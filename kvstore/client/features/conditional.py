@@ -1,7 +1,5 @@
 """Sends conditional transactions, and expresses fenced and leased writes as such."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Sequence
 
 import msgspec

@@ -1,7 +1,5 @@
 """The client's side of `children`: its arguments, and the reader that runs the scans of `operations.folders`."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Iterator
 from dataclasses import replace
 from operator import index

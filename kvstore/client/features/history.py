@@ -1,7 +1,5 @@
 """Reads of a key's past."""
 
-from __future__ import annotations
-
 from kvstore.base.errors import Unavailable
 from kvstore.base.limits import SCAN_KEYS_MAX
 from kvstore.client.answers import unexpected, unwrap

@@ -7,8 +7,6 @@ Invariant: a lease counts as lost before the store can expire it. The store coun
 Invariant: a lost lease stays lost, and is not renewed again.
 """
 
-from __future__ import annotations
-
 import asyncio
 import math
 from collections.abc import Callable

@@ -3,8 +3,6 @@
 Invariant: no failure of the queue reaches the caller. The call then competes without a turn.
 """
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import suppress
 from typing import Any

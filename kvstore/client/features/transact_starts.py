@@ -8,8 +8,6 @@ Invariant: a call that has started holds nothing here, so a slow or nested funct
 Invariant: while calls wait, a timer runs. It starts ever more of them as long as no commit is waiting.
 """
 
-from __future__ import annotations
-
 import asyncio
 import random
 from collections import OrderedDict

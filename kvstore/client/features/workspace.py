@@ -4,8 +4,6 @@ Invariant: the first state that is fetched for a key, absence included, is kept,
 Invariant: `conditions` covers everything that a read has returned or skipped, but not the unread rest of a page.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_left, bisect_right, insort
 from collections.abc import Iterator
 

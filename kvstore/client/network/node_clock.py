@@ -4,8 +4,6 @@ A response may have waited in the network or in a stalled client, so each timest
 the best recent one. Older ones are dropped, so that it also follows a clock that is set back.
 """
 
-from __future__ import annotations
-
 from collections import deque
 
 SAMPLES = 8

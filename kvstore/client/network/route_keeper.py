@@ -10,8 +10,6 @@ Invariant: refreshes are at least REFRESH_PAUSE_SECONDS apart, and polls LISTEN_
 Invariant: an idle client without watches sends no requests.
 """
 
-from __future__ import annotations
-
 import asyncio
 import random
 from collections.abc import Callable, Coroutine
@@ -112,7 +110,7 @@ class RouteKeeper:
             return False
         try:
             answer = await link.get_routes(ASK_SECONDS)
-        except (KVError, TimeoutError):
+        except KVError, TimeoutError:
             return False
         return self._take(link, answer)
 

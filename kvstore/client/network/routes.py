@@ -8,8 +8,6 @@ Invariant: a route is replaced only by a higher (version, term), or by more info
            one that was rounded to other grants.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_left, bisect_right
 from collections.abc import Iterable, Iterator
 

@@ -4,8 +4,6 @@ aiohttp stops tracking a connection once it begins to close, but a TLS shutdown 
 loop ends first, the socket leaks, and uvloop fails to close.
 """
 
-from __future__ import annotations
-
 import asyncio
 import socket
 from contextlib import suppress

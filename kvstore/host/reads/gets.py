@@ -20,8 +20,6 @@ Invariant: a frame joins only a round that begins after it arrived, and gets exa
 Invariant: a node that does not reply delays at most ROUNDS_MAX rounds. Later ones leave out the shards that need it.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Callable, Mapping
 

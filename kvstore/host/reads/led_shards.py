@@ -4,8 +4,6 @@ Invariant: a key lies within the descriptor of the entry found for it. The repli
            made, so callers compare the descriptor or its version when they use it.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_right
 from collections.abc import Iterable
 from dataclasses import dataclass

@@ -9,8 +9,6 @@ support epoch changes or a node does not reply.
     repeat  -> heartbeats to all voters, for overdue rounds
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 
 from kvstore.host.hibernation import Hibernation

@@ -7,8 +7,6 @@ Invariant: the selection affects only latency. Any quorum confirms a round.
 Invariant: a round waits at most ASK_ALL_MS_MAX, plus timer delay, before it is sent to all voters.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Collection, Mapping
 

@@ -9,8 +9,6 @@ Invariant: a reply confirms the probe with its number and all earlier ones. Numb
            to a previous process do not match.
 """
 
-from __future__ import annotations
-
 import random
 from collections import deque
 from collections.abc import Collection, Iterator

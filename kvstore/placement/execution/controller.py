@@ -7,8 +7,6 @@ Invariant: a plan starts only if it passes `safety.danger`.
 Called by: driver.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Callable
 

@@ -7,8 +7,6 @@ Invariant: before it removes a voter without adding one, the leader reads its ow
            the last intact copy. An added voter is intact, because every snapshot is verified.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from typing import NoReturn

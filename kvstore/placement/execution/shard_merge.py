@@ -15,8 +15,6 @@ Invariant: this node first reads its copies of both shards to the end. Otherwise
 Called by: admin/merges. Read state/merge first.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections.abc import Callable

@@ -6,8 +6,6 @@ Invariant: splitting at the shard's existing end key succeeds without changing a
 Called by: admin/shards.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections.abc import Awaitable, Callable
@@ -110,7 +108,7 @@ class ShardSplit:
         try:
             async with asyncio.timeout(LED_SECONDS_MAX):
                 await self._host.until(led)
-        except (TimeoutError, KVError):
+        except TimeoutError, KVError:
             logger.warning("shard %d: child %d has no leader yet", self._shard, child)
 
     def _leader(self) -> Replica:

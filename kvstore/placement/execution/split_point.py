@@ -11,8 +11,6 @@ Invariant: a returned key is legal and inside the shard, and each half had a sto
 Called by: shard_split; placement/large_groups (record_sizes).
 """
 
-from __future__ import annotations
-
 import asyncio
 from bisect import bisect_left, bisect_right
 from collections import Counter

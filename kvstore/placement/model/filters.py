@@ -8,8 +8,6 @@ Invariant: no replacement gives one host a shard's majority while the cluster ha
            host's disks. One that has doubled up does not.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Callable, Iterable, Iterator
 from dataclasses import replace

@@ -3,8 +3,6 @@
 Called by: admin/keyspaces.
 """
 
-from __future__ import annotations
-
 from kvstore.base.errors import Unavailable
 from kvstore.placement.model.observed import Health, NodeView
 from kvstore.placement.model.view import View

@@ -4,8 +4,6 @@ A replacement never reduces the voter count or leaves it even for long. The new 
 joint change then promotes it and removes the old one.
 """
 
-from __future__ import annotations
-
 from kvstore.base.health import Ailment
 from kvstore.placement.model.observed import ShardView
 from kvstore.placement.model.operators import Kind, Placement, Plan, Step, StepKind

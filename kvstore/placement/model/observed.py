@@ -1,7 +1,5 @@
 """Immutable values that describe one node and one shard, as the placement driver last observed them."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from enum import StrEnum
 

@@ -9,8 +9,6 @@ Invariant: a finished operator never changes.
 A driver retains hundreds of operators, so they are excluded from cyclic garbage collection (`gc=False`).
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from enum import StrEnum
 

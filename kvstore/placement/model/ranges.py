@@ -7,8 +7,6 @@ Invariant: contains exactly the view's shards that have a range. Shards in simul
 Called by: view.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_left, insort
 from collections.abc import Iterator, Mapping
 

@@ -11,8 +11,6 @@ Invariant: each step permanently uses up the room of a node, host or zone, which
 Invariant: sets that already hold their shards are taken first, so a new driver keeps its predecessor's choice.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_right
 from collections import Counter
 from collections.abc import Iterable, Iterator, Mapping

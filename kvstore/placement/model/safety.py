@@ -7,8 +7,6 @@ Invariant: a plan that passes never puts two replicas on one node, keeps a servi
            halves of a joint change), and ends at its declared placement.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterable, Mapping
 from dataclasses import dataclass, field
 

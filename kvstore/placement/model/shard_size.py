@@ -9,8 +9,6 @@ Invariant: early splits end below two shards per node, and merges above `merge_b
 Called by: schedulers/split, schedulers/merge.
 """
 
-from __future__ import annotations
-
 from kvstore.meta.settings import AUTOMATIC_SPLIT_BYTES_MAX, MERGE_DIVISOR
 from kvstore.placement.model.view import View
 

@@ -4,8 +4,6 @@ With three zones and three replicas, each zone holds one replica of every shard,
 that ignored this would be unreachable, and balancing would never converge. The same holds for hosts within a zone.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Iterable, Mapping, Sequence
 

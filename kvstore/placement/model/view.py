@@ -12,8 +12,6 @@ Invariant: `unhealthy` holds exactly the shards with missing, surplus or out-of-
 Called by: driver and execution/controller (write); schedulers and filters (read).
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Collection, Iterable
 

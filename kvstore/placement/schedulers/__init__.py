@@ -17,8 +17,6 @@ accounts for the previous ones. It stops when there is nothing to do or a concur
 Invariant: schedulers run in this order, and none makes a move that an earlier one would undo, so placement converges.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 
 from kvstore.placement.model.operators import Plan

@@ -5,8 +5,6 @@ Invariant: a replica is removed only after it has been replaced; otherwise the d
            exception is a two-node cluster, where repair shrinks each shard to one replica (view.homes).
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from dataclasses import dataclass
 

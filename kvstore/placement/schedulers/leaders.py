@@ -4,8 +4,6 @@ Invariant: a transfer, or a pair of them through a third node, brings both ends 
 Invariant: the meta leader is never moved, because the driver would have to rebuild its view.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from itertools import islice
 

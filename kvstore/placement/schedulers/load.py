@@ -7,8 +7,6 @@ Invariant: a move leaves the target less busy than the source was, by a margin, 
            Replica counts may exceed their bounds by one, which balancing corrects by moving an idle follower.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from heapq import nsmallest
 

@@ -5,8 +5,6 @@ The right shard's replicas first move to the left shard's nodes. Recently split 
 Invariant: the merged shard is below the split thresholds for both size and load.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from dataclasses import replace as changed
 

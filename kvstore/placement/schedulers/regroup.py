@@ -8,11 +8,9 @@ Invariant: it gives no other scheduler a reason to move: counts and bytes stay i
 Invariant: it begins only between nodes that copy nothing else, and never while a shard waits for its repair to begin.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from itertools import islice
-from typing import NamedTuple, TypeVar
+from typing import NamedTuple
 
 from kvstore.placement.model.filters import keeps_spread, veto
 from kvstore.placement.model.moves import replace
@@ -27,8 +25,6 @@ OPERATORS_DIVISOR = 4  # it fills at most this fraction of `operators_max`
 STRAYS_MAX = 24
 PARTNERS_MAX = 64
 SHARDS_PER_SET_MAX = 8
-
-T = TypeVar("T")
 
 
 class _Move(NamedTuple):
@@ -118,7 +114,7 @@ class _Search:
         return keeps_spread(view, shard, away=away, to=to) and veto(view, shard, view.nodes[to], away=away) is None
 
 
-def _rotated(view: View, items: list[T]) -> list[T]:
+def _rotated[T](view: View, items: list[T]) -> list[T]:
     """Begin at another item each second."""
     first = int(view.now) * 7_919 % len(items) if items else 0
     return items[first:] + items[:first]

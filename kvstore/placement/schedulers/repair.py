@@ -7,8 +7,6 @@ Invariant: a lost replica on a live node is replaced too. If there is no other n
 Invariant: repair terminates, because each plan reduces the number of missing, surplus or unfinished replicas.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 from kvstore.placement.model.filters import can_send, repair_target

@@ -5,8 +5,6 @@ Invariant: a move brings both nodes closer to their shares and never worsens the
 Invariant: under load, a busy shard moves only its followers. The load scheduler may have chosen its leader's node.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from dataclasses import dataclass
 

@@ -7,8 +7,6 @@ Invariant: a move brings both nodes closer to their share of the set and never w
 Invariant: the meta group is never scattered.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from functools import partial
 from itertools import islice

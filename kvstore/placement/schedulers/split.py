@@ -4,8 +4,6 @@ A shard with no legal split key (one key group) is retried once it has grown. A 
 hot key) is retried after a delay, and can still be split by size.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 from kvstore.base.ids import META_SHARD

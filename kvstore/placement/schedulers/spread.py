@@ -3,8 +3,6 @@
 Invariant: each plan reduces its shard's crowding.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 from kvstore.placement.model.filters import can_send, crowding_after, targets

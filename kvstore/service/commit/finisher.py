@@ -3,8 +3,6 @@
 Invariant: a commit record is forgotten only after every one of its ranges has acknowledged a Resolve.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from collections.abc import Sequence

@@ -1,7 +1,5 @@
 """Divides a transaction among the shards that it touches, and combines their votes into its result."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Sequence
 from typing import NamedTuple

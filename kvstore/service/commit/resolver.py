@@ -3,8 +3,6 @@
 Invariant: a part is resolved only as its anchor has decided. Time determines when to ask, never the outcome.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from collections.abc import Iterator

@@ -4,11 +4,8 @@ Invariant: a revision comes only from receipts that cover the operation's whole 
            retry computes the same result or none.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_right
 from collections.abc import Iterable
-from typing import TypeVar
 
 from msgspec.structs import replace
 
@@ -16,8 +13,6 @@ from kvstore import operations as ops
 from kvstore.operations import Batch, BatchDone, Found, Item, Mismatch, Page, RangeDeleted, Result, Txn, TxnDone
 from kvstore.operations.two_phase import PENDING, BranchResults, Committed, Receipt
 from kvstore.state.exactly_once import KEY_REUSED
-
-_Record = TypeVar("_Record", Found, Item)
 
 
 class MissingReceipt(Exception):
@@ -59,7 +54,7 @@ class Revisions:
                 results[index] = replace(result, revision=self._highest(key, operation.end))
         return results
 
-    def _record(self, key: bytes, record: _Record) -> _Record:
+    def _record[Record: (Found, Item)](self, key: bytes, record: Record) -> Record:
         if record.mod_revision != PENDING:
             return record
         revision = self._at(key).revision

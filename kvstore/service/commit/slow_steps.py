@@ -6,8 +6,6 @@ and times out in the same way.
 Invariant: these waits affect only progress. A step that is given up has an unknown outcome.
 """
 
-from __future__ import annotations
-
 import asyncio
 
 from kvstore.base.errors import Timeout

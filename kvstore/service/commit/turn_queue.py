@@ -3,8 +3,6 @@
 Invariant: turns are advisory and only in this node's memory. No read or commit checks them.
 """
 
-from __future__ import annotations
-
 import asyncio
 
 from kvstore.operations.turns import HOLD_SECONDS_MAX, POLL_SECONDS, TakeTurn, Turn, Turns, TurnStatus

@@ -6,8 +6,6 @@ Invariant: three queues take turns, so that neither a stream with many watches n
            needs only a page.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections import OrderedDict, deque
 from collections.abc import Callable

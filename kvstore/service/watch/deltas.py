@@ -1,7 +1,5 @@
 """Selects, trims and encodes Deltas."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator
 
 import msgspec

@@ -10,8 +10,6 @@ Invariant: a watcher becomes live only at the frontier, so it needs nothing from
 Invariant: the two positions are equal unless the feed `is_sending`.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Iterable, Iterator
 from itertools import count

@@ -8,8 +8,6 @@ Invariant: a range becomes unlisted again only when no watcher overlaps it, and 
 Invariant: the frontier of an etcd keyspace is one revision. It passes over a divided revision in one step.
 """
 
-from __future__ import annotations
-
 import asyncio
 from dataclasses import dataclass, field
 from functools import partial

@@ -4,8 +4,6 @@ A range is filed under the longest prefix that all its keys share. A change cost
 and one for all single keys, however many watches there are.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from itertools import takewhile
 from operator import eq

@@ -4,8 +4,6 @@ Invariant: a new watch starts no earlier than revisions that were read lineariza
            later than what had committed when it was reported open.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 from functools import partial

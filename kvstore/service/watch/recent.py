@@ -6,8 +6,6 @@ Invariant: the buffer holds at most BYTES_MAX, or less on a node with little mem
 Invariant: only the keyspace that holds the most loses changes early.
 """
 
-from __future__ import annotations
-
 import math
 from bisect import bisect_right
 from collections import deque

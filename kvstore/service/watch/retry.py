@@ -1,10 +1,7 @@
 """How watches retry their reads of a shard."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable
-from typing import TypeVar
 
 from kvstore.base.errors import KVError, Unavailable
 from kvstore.base.limits import STREAM_REPLY_BYTES_MAX
@@ -14,10 +11,8 @@ from kvstore.wire.progress import transfer_seconds_max
 RETRY_SECONDS = 0.05
 SILENCE_SECONDS = 4.0  # a watch ends when one of its shards has not answered for this long
 
-_T = TypeVar("_T")
 
-
-async def retrying(attempt: Callable[[], Awaitable[_T]], seconds: float | None = None) -> _T:
+async def retrying[T](attempt: Callable[[], Awaitable[T]], seconds: float | None = None) -> T:
     """Repeat the attempt after temporary errors. Raises a permanent error, or Unavailable after `seconds`.
 
     By default, the limit is SILENCE_SECONDS, but a reply that is still arriving from another node is waited for.

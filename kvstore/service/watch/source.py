@@ -3,8 +3,6 @@
 The reads are the node's own: callers check access. All raise KVError, and StaleRoute if the shard's range has changed.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 import msgspec

@@ -1,7 +1,5 @@
 """A watch for a front end that reads events in this process."""
 
-from __future__ import annotations
-
 import asyncio
 from collections import deque
 from collections.abc import Awaitable, Callable

@@ -4,8 +4,6 @@ Invariant: the observer runs inside apply, so it only queues.
 Invariant: a replica is observed only while some node keeps asking for it.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 from functools import partial

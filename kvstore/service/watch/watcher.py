@@ -1,7 +1,5 @@
 """One watch, and the group of watches that receive the same frames."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import dataclass, field
 from typing import Protocol

@@ -6,8 +6,6 @@ Invariant: a step reports every damaged record in the range that it returns as c
 Invariant: a record that names a damaged shared value counts as damaged, so that its shard is rebuilt.
 """
 
-from __future__ import annotations
-
 import heapq
 from bisect import bisect_left
 from collections.abc import Collection, Iterable, Iterator

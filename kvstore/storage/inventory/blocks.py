@@ -13,8 +13,6 @@ to the commit record's `listed_to`. A block is stored under its `high`, so that 
 Invariant: these layouts are stored on disk; changing one requires a new FORMAT_VERSION.
 """
 
-from __future__ import annotations
-
 import struct
 from bisect import bisect_left, bisect_right
 from collections.abc import Iterator
@@ -165,7 +163,7 @@ class Block:
             try:
                 _, middle, low_at, high_at, keys_at = HEADER.unpack_from(raw)
                 keys = _decode_keys(raw[keys_at : -records.CRC_BYTES])
-            except (struct.error, msgspec.DecodeError):
+            except struct.error, msgspec.DecodeError:
                 pass
             else:
                 return cls(

@@ -5,8 +5,6 @@ Invariant: a record, an absence or a run of keys is returned only if the invento
 Invariant: a shortcut can only accept a result. Whatever it does not accept is compared with the decoded block.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_left
 from collections.abc import Iterator
 from heapq import merge

@@ -9,8 +9,6 @@ Invariant: a record from outside the tree is taken only for a key that was unrea
 Invariant: lost blocks are made again only from a range in which every record was read and verified.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_right
 from collections.abc import Callable, Iterable, Iterator
 from itertools import chain, islice

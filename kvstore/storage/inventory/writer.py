@@ -5,8 +5,6 @@ Invariant: `put` and `delete` succeed whatever the key held before, so that a re
 Invariant: a key is in at most one open block, and a stored block is read only if no open one covers its range.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_left
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager

@@ -9,8 +9,6 @@ Invariant: the commit index never rises above the last entry. A stored hard stat
 Updated by `log.store`; read by the Raft core through LogReader.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_right
 from collections.abc import Sequence
 from typing import Protocol
@@ -50,7 +48,7 @@ class GroupLogView:
         self._start_term = 0
         self._last = 0
         self._last_term = 0
-        self._cache: dict[int, Entry] = {}  # recent entries by index; a list would be traversed by the GC
+        self._cache: dict[int, Entry] = {}  # recent entries by index
         self._cache_bytes = 0
         self._unstored: list[int] = []  # lowest index affected by each write not yet in LMDB
         # (index, cumulative bytes), sampled every _MARK_BYTES. _base is the cumulative size at _start.

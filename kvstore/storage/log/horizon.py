@@ -8,8 +8,6 @@ Invariant: a horizon counts only for the same clock and cluster, and only if the
            that keeps no horizon, or a recovery, may have added entries since.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 import msgspec

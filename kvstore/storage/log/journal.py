@@ -29,8 +29,6 @@ Invariant: a segment is reused only after LMDB holds all its records, so leftove
 Called by: journaled_env (the thread appends, the loop releases).
 """
 
-from __future__ import annotations
-
 import logging
 import struct
 from collections.abc import Iterator, Sequence

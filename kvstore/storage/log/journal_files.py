@@ -3,8 +3,6 @@
 Invariant: a write completes or raises. After `sync`, the file's content, name and length are durable.
 """
 
-from __future__ import annotations
-
 import os
 from collections.abc import Sequence
 from pathlib import Path

@@ -8,8 +8,6 @@ Invariant: the backlog between journal and LMDB is bounded; further submissions 
 Called by: log.store.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections import deque
 from collections.abc import Callable, Sequence

@@ -3,8 +3,6 @@
 Invariant: synced data survives. A crash keeps an arbitrary subset of the unsynced blocks, each one whole.
 """
 
-from __future__ import annotations
-
 from zlib import crc32
 
 from kvstore.storage.log.journal import BLOCK_BYTES

@@ -6,8 +6,6 @@ Invariant: a sweep never deletes a live entry: it is completed before any write 
 Called by: journaled_env.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Callable, Iterable, Iterator
 from itertools import islice

@@ -11,8 +11,6 @@ Invariant: after an install, the shard's spans hold only the blocks that it brou
 Invariant: nothing here is stored. A collection covers all blocks, so it also completes one that a crash interrupted.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 from itertools import chain

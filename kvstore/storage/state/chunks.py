@@ -7,8 +7,6 @@ Invariant: an install can finish only after every chunk, from 0 to the last, was
 Invariant: a chunk holds only keys of its shard's range, planes, history and sessions.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from zlib import crc32
 

@@ -7,8 +7,6 @@ Invariant: a remembered range has no live key. The active table reports every ke
            `clear` when keys change in any other way. So a scan finds the same keys with and without these ranges.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_left, bisect_right
 
 RANGES_MAX = 256

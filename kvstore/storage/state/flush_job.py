@@ -17,8 +17,6 @@ Invariant: writing the run resolves the frozen table's blind puts (except over c
 Called by: state.store, on its writer thread and at startup.
 """
 
-from __future__ import annotations
-
 import sys
 from bisect import bisect_left
 from collections import Counter

@@ -7,8 +7,6 @@ Invariant: a known interval has exactly its count of live keys. The store report
            a key, and calls `clear` when keys change in any other way. A flush changes no key's existence.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_right
 from collections.abc import Callable
 from contextlib import suppress

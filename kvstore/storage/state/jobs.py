@@ -4,8 +4,6 @@ Invariant: every step is idempotent, so `run` can restart after MapFullError.
 Invariant: a range's incomplete marker is durable before its first key changes.
 """
 
-from __future__ import annotations
-
 import sys
 from collections import deque
 from collections.abc import Callable, Iterator, Sequence

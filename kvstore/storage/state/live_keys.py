@@ -1,7 +1,5 @@
 """Lists the keys of a range without reading their records, so that counting does not depend on the size of values."""
 
-from __future__ import annotations
-
 from itertools import chain, islice
 
 from kvstore.storage.inventory.reader import Reader

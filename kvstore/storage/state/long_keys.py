@@ -12,8 +12,6 @@ Invariant: only links are longer than HEAD_BYTES.
 Invariant: in every committed state, a link exists exactly if its node is not empty.
 """
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Callable, Iterable, Iterator
 from hashlib import sha256

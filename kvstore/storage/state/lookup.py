@@ -1,7 +1,5 @@
 """Looks up flushed records by their full keys. The functions raise DamagedRecord, and expand reduced records."""
 
-from __future__ import annotations
-
 from functools import partial
 
 from kvstore.base.errors import DamagedRecord

@@ -10,8 +10,6 @@ Invariant: after `seal`, the table changes only through `forget_range` (loop), `
            resolution of blind puts (either).
 """
 
-from __future__ import annotations
-
 from bisect import bisect_left, bisect_right
 from collections.abc import Iterator, Mapping, Sequence
 from itertools import compress, repeat

@@ -7,8 +7,6 @@ Invariant: the transaction is opened before the tables are copied. A flush resol
            it commits, so a blind put in the copy is never applied on top of its own result.
 """
 
-from __future__ import annotations
-
 import heapq
 from bisect import bisect_left
 from collections.abc import Callable, Iterator, Sequence

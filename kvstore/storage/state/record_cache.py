@@ -6,8 +6,6 @@ Invariant: the cache is cleared before and after a range is installed or destroy
 Invariant: its estimated size is at most `bytes_max`. Eviction is FIFO and incremental.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Collection, Iterable
 from itertools import islice

@@ -10,8 +10,6 @@ Invariant: damage can leave a count too high, but never too low. `recount` corre
 Invariant: an expanded record ends with the checksum of the original, so a wrong value is detected like any damage.
 """
 
-from __future__ import annotations
-
 import sys
 from collections import defaultdict
 from collections.abc import Callable, Iterable
@@ -226,7 +224,7 @@ def _changes_of(block: memoryview, bytes_min: int) -> list[Change]:
         return []
     try:
         changes = _decode_block(block)
-    except (msgspec.DecodeError, UnicodeDecodeError):  # the store keeps any bytes; readers of history report them
+    except msgspec.DecodeError, UnicodeDecodeError:  # the store keeps any bytes; readers of history report them
         return []
     sizes = [len(found.value) for one in changes for found in (one.record, one.previous) if found is not None]
     return changes if max(sizes, default=0) >= bytes_min else []

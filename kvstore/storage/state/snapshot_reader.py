@@ -6,8 +6,6 @@ Invariant: a corrupt, missing or stale record raises DamagedRecord, so a snapsho
 Methods may run on any thread, one at a time. The loop may call `close` between them to grow the map.
 """
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager

@@ -5,8 +5,6 @@ Invariant: a flush never overwrites an install or destruction that began after i
            range from the tables and excludes the shard until the next freeze.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_left, bisect_right
 from collections.abc import Callable, Iterator, Mapping, Sequence
 

@@ -1,7 +1,5 @@
 """Reads a bounded window of flushed records for a scan. Reduced records are expanded."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from itertools import islice
 from operator import itemgetter

@@ -7,8 +7,6 @@ Invariant: a waiter is `in_order` only after a sweep of the due keys, which bega
            gate, has left no earlier run of that workflow and priority outside its gate.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Iterable
 from dataclasses import dataclass, field

@@ -8,8 +8,6 @@ Invariant: a tick starts at most one run, even if that run is deleted: the run i
            correction of the store's time, since wrong clocks may have advanced it by years.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Container
 from contextlib import suppress

@@ -4,8 +4,6 @@ Each range has one preferred worker, and the others treat its keys as due a litt
 compete for a key, while the keys of a full or paused worker soon become the oldest for everyone.
 """
 
-from __future__ import annotations
-
 import asyncio
 from bisect import bisect_right
 from collections.abc import Awaitable, Callable

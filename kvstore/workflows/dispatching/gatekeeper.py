@@ -3,8 +3,6 @@
 A waiting run has no due key, so workers neither keep it in memory nor look at it. Any worker can review any gate.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 

@@ -5,8 +5,6 @@ Invariant: every key below `_boundary` is in memory, has been taken, or will arr
 Invariant: at most KEYS_MAX keys are in memory, however long the range is.
 """
 
-from __future__ import annotations
-
 import asyncio
 from bisect import bisect_left, insort
 from collections.abc import Callable

@@ -6,8 +6,6 @@ Invariant: no run stays with a dead worker. A partition is swept when its watch 
            and when an unregistered worker claims a run, as one that was paused beyond its lease may do.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable, Sequence
 from contextlib import ExitStack, suppress

@@ -7,8 +7,6 @@ Invariant: a review uses only stored limits, and every change to them is followe
            waiters. The policy names the worker that owes these reminders; if it dies, another takes over.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Iterable, Mapping
 

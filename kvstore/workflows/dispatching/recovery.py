@@ -4,8 +4,6 @@ Invariant: a worker registers before its first claim and never reuses its id. If
            of its held keys was read, it is therefore permanently gone.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 

@@ -4,8 +4,6 @@ Invariant: a claim is in `_claims` from before it is sent until its execution en
            this worker holds, which is how a claim with an unknown outcome is resolved.
 """
 
-from __future__ import annotations
-
 import asyncio
 import zlib
 from collections.abc import Iterator

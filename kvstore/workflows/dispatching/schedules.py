@@ -7,8 +7,6 @@ Invariant: only a worker that serves the workflow handles a tick, so no runs pil
 Invariant: a `fire` key is only a reminder. What happens follows from the record, and is conditional on it.
 """
 
-from __future__ import annotations
-
 from contextlib import suppress
 
 from msgspec.structs import replace

@@ -3,8 +3,6 @@
 tests/workflows/test_asyncio_internals.py checks each of them.
 """
 
-from __future__ import annotations
-
 import asyncio
 from typing import Any, cast
 

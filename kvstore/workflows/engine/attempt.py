@@ -1,7 +1,5 @@
 """Runs one attempt of a step, and turns its outcome into a journal entry."""
 
-from __future__ import annotations
-
 import asyncio
 import concurrent.futures
 import functools
@@ -9,7 +7,7 @@ import inspect
 import math
 from collections.abc import Awaitable, Callable, Coroutine
 from contextlib import AbstractAsyncContextManager, AbstractContextManager, nullcontext, suppress
-from typing import Any, TypeVar
+from typing import Any
 
 from msgspec.structs import replace
 
@@ -33,8 +31,6 @@ from kvstore.workflows.errors import CodecError, FailRun, PayloadError
 from kvstore.workflows.supervision.forks import Unforked
 from kvstore.workflows.supervision.supervisor import CLEANUP_SECONDS, Supervisor
 from kvstore.workflows.values import failures, marks
-
-E = TypeVar("E", Entry, Entry | None)
 
 BACKOFF_SECONDS_MAX = 3_600.0
 TRANSACTION_SECONDS = 30.0
@@ -155,7 +151,7 @@ class Attempt:
             returned = asyncio.wait([asyncio.wrap_future(self._thread)], timeout=limit)
             spawn(returned).add_done_callback(lambda _: callback())
 
-    async def _traced(self, work: Coroutine[Any, Any, E]) -> E:
+    async def _traced[E: (Entry, Entry | None)](self, work: Coroutine[Any, Any, E]) -> E:
         run, entry, outcome = self._journal.run, self._entry, "interrupted"
         fields = logs.fields(run.id, run.name, entry.name, entry.attempts)
         self._span = tracing.begin_attempt(f"{entry.kind} {entry.name}", fields)
@@ -187,7 +183,7 @@ class Attempt:
             emissions.begin(entry.position, entry.attempts, self._progress.earlier(), wake)
         try:
             return await self._invoke(self._step.timeout)
-        except (Lost, CodecError):
+        except Lost, CodecError:
             raise
         except _Withdrawn:
             return None
@@ -204,7 +200,7 @@ class Attempt:
         for _ in range(2):  # an outage may have used up most of the first try's time
             try:
                 entry = await journal.kv.transact(self._transaction, timeout=limit)
-            except (Lost, Unauthenticated, CodecError):
+            except Lost, Unauthenticated, CodecError:
                 raise
             except _CancelArrived:
                 journal.stale = True

@@ -8,8 +8,6 @@ Invariant: a task that is seen to go on has caught its cancellation, unless some
            which may have replaced the exception. Only a caught cancellation is over.
 """
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 import sys

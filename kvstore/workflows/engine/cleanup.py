@@ -6,8 +6,6 @@ has replaced the cancellation. The very call that was written for a cancellation
 Invariant: whatever this decides is journalled, so a replay never depends on the source being available.
 """
 
-from __future__ import annotations
-
 import ast
 import functools
 import inspect
@@ -41,7 +39,7 @@ def _blocks(file: str) -> list[range]:
     """The lines of each cleanup block."""
     try:
         tree = ast.parse("".join(linecache.getlines(file)))
-    except (SyntaxError, ValueError, RecursionError):  # the file has been replaced
+    except SyntaxError, ValueError, RecursionError:  # the file has been replaced
         return []
     blocks = []
     for node in ast.walk(tree):

@@ -3,8 +3,6 @@
 See kvstore.runs.generations for the stored state.
 """
 
-from __future__ import annotations
-
 import functools
 from collections.abc import Mapping, Sequence
 from contextlib import suppress

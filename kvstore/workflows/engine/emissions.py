@@ -10,8 +10,6 @@ Invariant: a step's heartbeat is queued behind the values that preceded it, and 
 Invariant: once an attempt has ended, none of its values is accepted. The lock orders that check with the next attempt.
 """
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from concurrent.futures import Future

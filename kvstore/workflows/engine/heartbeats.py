@@ -5,8 +5,6 @@ Invariant: only the run's owner can write details. A background write also requi
 Invariant: in a run that has streams, details take their place among the emitted values instead: see emissions.py.
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 from collections.abc import Callable

@@ -4,8 +4,6 @@ Invariant: a refusal leaves nothing in the journal. It holds until its time has 
            execution simply asks again.
 """
 
-from __future__ import annotations
-
 import functools
 from collections.abc import Callable, Iterable
 from typing import NamedTuple

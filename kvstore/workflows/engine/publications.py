@@ -4,8 +4,6 @@ Invariant: a value is queued behind the entries that preceded it, and ahead of l
            only stored values, except after the journal's last outcome, where the stored stamp decides.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 
 from kvstore.client import Put

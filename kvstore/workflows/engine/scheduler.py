@@ -4,8 +4,6 @@ It has no I/O and no clock, and runs only inside `entered`. The order of its cal
 order in which journal entries are delivered, and an empty queue means that every branch is waiting.
 """
 
-from __future__ import annotations
-
 import asyncio
 import inspect
 import sys

@@ -3,8 +3,6 @@
 Invariant: a plain function never gets the asynchronous client, whose calls do nothing without `await`.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Iterator
 from contextlib import contextmanager

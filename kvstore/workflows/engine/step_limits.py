@@ -10,8 +10,6 @@ Invariant: a start is recorded for a time just ahead. If the commit takes longer
 Invariant: a slot is attached to its worker's lease, so a dead worker holds none.
 """
 
-from __future__ import annotations
-
 import asyncio
 import math
 from collections import defaultdict

@@ -10,8 +10,6 @@ Invariant: a run that is ending starts no step, such as a compensation, until th
            stopped or had their time. The same holds for the steps that its code has given up.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Collection, Iterable
 from typing import Any, NamedTuple

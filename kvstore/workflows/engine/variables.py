@@ -3,20 +3,16 @@
 Invariant: they travel one way. A replay skips the step, so workflow code must not see what the step sets.
 """
 
-from __future__ import annotations
-
 import types
 from collections.abc import Coroutine, Generator
 from contextvars import Context
-from typing import Any, TypeVar
+from typing import Any
 
 from kvstore.recipes.tasks import detach_decimal
 
-T = TypeVar("T")
-
 
 @types.coroutine
-def within(variables: Context, work: Coroutine[Any, Any, T]) -> Generator[Any, Any, T]:
+def within[T](variables: Context, work: Coroutine[Any, Any, T]) -> Generator[Any, Any, T]:
     """Await `work` in a copy of `variables`. Unlike a task, this takes no turn of the loop and no journal position."""
     context = variables.copy()
     context.run(detach_decimal)

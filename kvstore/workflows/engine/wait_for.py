@@ -4,8 +4,6 @@ Positions count within a task, so their journals differ. A run records which kin
 workers number its calls in that way.
 """
 
-from __future__ import annotations
-
 import asyncio
 import inspect
 from collections.abc import Iterator

@@ -7,8 +7,6 @@ Invariant: a wait takes the oldest unread signal that fits its type. One that do
 Invariant: only a fault of the value rejects a signal. A fault of the worker, such as a missing key, pauses the run.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Callable
 from typing import NamedTuple

@@ -4,8 +4,6 @@ A forked child inherits the signal handlers and the descriptor through which the
 child, such as that of `multiprocessing.Pool.terminate`, would thus stop the parent and leave the child running.
 """
 
-from __future__ import annotations
-
 import os
 import signal
 import sys

@@ -4,8 +4,6 @@ A signal interrupts blocking calls too, but Python handles signals only on the m
 exception arrives when Python code next runs.
 """
 
-from __future__ import annotations
-
 import ctypes
 import signal
 import sys

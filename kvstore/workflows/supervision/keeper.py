@@ -8,8 +8,6 @@ Invariant: the worker counts a renewal from before the child sent it, so it stil
            store can expire it.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import math

@@ -5,8 +5,6 @@ The worker's client belongs to that loop, so each write uses a thread and a conn
 Invariant: a write applies only to the claim that blocked the loop or to the next one, and never undoes a `retry`.
 """
 
-from __future__ import annotations
-
 import asyncio
 import copy
 import threading

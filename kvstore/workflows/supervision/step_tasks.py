@@ -4,8 +4,6 @@ asyncio stops the whole event loop when any task raises SystemExit, and the watc
 belongs to. A task factory therefore wraps the tasks of steps. All others pass through unchanged.
 """
 
-from __future__ import annotations
-
 import asyncio
 import inspect
 from collections.abc import Coroutine

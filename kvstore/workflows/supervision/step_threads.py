@@ -8,8 +8,6 @@ Invariant: a step that has started is left alone. If many begin to compute later
 Invariant: only the event loop changes this state.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextvars
 import threading

@@ -4,13 +4,11 @@ See step_threads and keeper (plain steps), watchdog and step_tasks (code on the 
 processes). On a simulated loop nothing is measured, so that a seed always gives the same execution.
 """
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
-from typing import Any, TypeVar
+from typing import Any
 
 from kvstore.client import Client, Lease
 from kvstore.workflows.engine.journal import Journal
@@ -21,8 +19,6 @@ from kvstore.workflows.supervision.step_tasks import StepTasks
 from kvstore.workflows.supervision.step_threads import StepThreads
 from kvstore.workflows.supervision.watchdog import Suspect, Watchdog
 from kvstore.workflows.worker_tasks import log
-
-T = TypeVar("T")
 
 THREADS_MIN = 32  # one run may have many parallel steps
 ITERATION_PER_TTL = 1 / 20  # once an iteration of the loop has taken this long, no further async step begins in it
@@ -106,14 +102,14 @@ class Supervisor:
         self.watchdog.close()
         self.threads.close()
 
-    def outside_task(self, function: Callable[[], T]) -> asyncio.Future[T]:
+    def outside_task[T](self, function: Callable[[], T]) -> asyncio.Future[T]:
         """Call a function that runs workflow code, which needs a thread without a current task."""
         loop = asyncio.get_running_loop()
         future = loop.create_future()
         loop.call_soon(self._call_after_rest, function, future)
         return future
 
-    def _call_after_rest(self, function: Callable[[], T], future: asyncio.Future[T]) -> None:
+    def _call_after_rest[T](self, function: Callable[[], T], future: asyncio.Future[T]) -> None:
         if rest := self.watchdog.rest():
             future.get_loop().call_later(rest, self._call_after_rest, function, future)
         elif not future.cancelled():

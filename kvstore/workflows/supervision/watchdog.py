@@ -9,8 +9,6 @@ Invariant: time in which the process was stopped, or waited for a processor or t
            time in a debugger.
 """
 
-from __future__ import annotations
-
 import asyncio
 import math
 import sys
@@ -192,7 +190,7 @@ class Watchdog:
         """How long the loop's thread has waited for a processor in total, where the system tells."""
         try:
             return int(self._schedstat.read_bytes().split()[1]) / 1e9
-        except (OSError, ValueError, IndexError):
+        except OSError, ValueError, IndexError:
             return 0.0
 
     def _report(self, suspect: Suspect | None, frames: list[FrameType], seconds: float) -> str:

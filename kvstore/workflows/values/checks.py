@@ -10,8 +10,6 @@ Invariant: a breach is found again at every replay until it is mended, so a retr
 Invariant: a message names places and classes, and quotes no value.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections.abc import Collection, Iterator, Mapping

@@ -4,8 +4,6 @@ Invariant: no stored field is dropped in silence. A reader cannot tell whether i
            sender's is newer, so either is a breach: see checks.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection
 from typing import Any
 

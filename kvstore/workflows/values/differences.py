@@ -4,8 +4,6 @@ Values are taken apart only as containers and as instances with fields. Anything
 Classes are compared by name, since the writer and the reader may each have loaded their own.
 """
 
-from __future__ import annotations
-
 import enum
 import hashlib
 import itertools

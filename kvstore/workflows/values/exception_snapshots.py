@@ -4,8 +4,6 @@ Invariant: the restored exception has the original class. A subclass of the same
            class cannot reproduce the message or an attribute, or where it is not loaded, so that no code can name it.
 """
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 import sys
@@ -189,7 +187,7 @@ class _Reader(snapshots.Reader):
             for name, value in fields.items():
                 try:
                     snapshots.set_field(error, name, [error] if stored.fields[name] == _ITSELF else value)
-                except (AttributeError, TypeError):  # a read-only slot of an extension class
+                except AttributeError, TypeError:  # a read-only slot of an extension class
                     wrong[name] = value
             return error, wrong
 

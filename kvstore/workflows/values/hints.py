@@ -1,7 +1,5 @@
 """What a type hint asks of a payload, and whether it can be met. Never imports pydantic."""
 
-from __future__ import annotations
-
 import dataclasses
 import enum
 import functools
@@ -399,7 +397,7 @@ def _cannot_be_built(kind: Any) -> str:
 def _accepted(hint: Any) -> bool:
     try:
         msgspec.msgpack.Decoder(hint)
-    except (TypeError, NotImplementedError):
+    except TypeError, NotImplementedError:
         return False
     return True
 

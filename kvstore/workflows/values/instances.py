@@ -1,7 +1,5 @@
 """Takes instances of dataclasses, attrs classes, structs and pydantic models apart, and puts them together."""
 
-from __future__ import annotations
-
 import dataclasses
 import functools
 import inspect

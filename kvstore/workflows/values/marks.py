@@ -6,8 +6,6 @@ by which each reader can tell whether its own type hint restores the value.
 Invariant: a mark is kept in `Entry.validated`.
 """
 
-from __future__ import annotations
-
 from contextlib import suppress
 from typing import Any
 

@@ -3,8 +3,6 @@
 Such data is validated at each replay. The stored values then replace the new ones, so a generated id stays the same.
 """
 
-from __future__ import annotations
-
 import enum
 import operator
 from contextlib import suppress

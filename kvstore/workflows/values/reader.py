@@ -6,8 +6,6 @@ Invariant: a stored class name only chooses among the classes that the hint list
            standard ones.
 """
 
-from __future__ import annotations
-
 import dataclasses
 import enum
 import functools
@@ -186,7 +184,7 @@ class Reader:
             return False
         try:
             stored, others = _by_field(node, plan)
-        except (TypeError, ValueError):
+        except TypeError, ValueError:
             return False
         if (others and not plan.allows_extras) or _gained(stored, plan, node.note):
             return False

@@ -3,8 +3,6 @@
 Senders often use a class of their own for the same data, so another name alone is no reason to refuse a value.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from typing import Any
 

@@ -7,8 +7,6 @@ Invariant: stored data selects only classes that are already loaded, and only th
            calls no constructor other than those named here, and yields no function, and no class but an exception's.
 """
 
-from __future__ import annotations
-
 import datetime as dt
 import enum
 import io

@@ -3,8 +3,6 @@
 Invariant: workflow code that uses the stand-in pauses its run, even if it catches every exception.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Iterator
 from contextlib import contextmanager

@@ -1,7 +1,5 @@
 """Takes a value apart, for the payloads that need more than msgspec's encoder: notes, models or a converter."""
 
-from __future__ import annotations
-
 import enum
 import functools
 import re
@@ -204,7 +202,7 @@ class Writer:
         place, noted = self._count, len(self._notes)
         try:
             return self._visit(value)
-        except (TypeError, ValueError):  # it has a type that only the model's own serializer knows
+        except TypeError, ValueError:  # it has a type that only the model's own serializer knows
             while len(self._notes) > noted:
                 self._notes.popitem()
             dumped.add(name)

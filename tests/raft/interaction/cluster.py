@@ -1,7 +1,5 @@
 """The replicas of a transcript and the network between them, in which messages wait until they are delivered."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 from raft import Message, StepRefused

@@ -16,8 +16,6 @@ crash 1 | restart 1 [barred]     what was not durable is lost | start from what 
 status 1 | log 1 | network | machine 1
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import fields
 from typing import Any

@@ -1,7 +1,5 @@
 """Formats messages, entries and Readys for transcripts. A log position is written index/term."""
 
-from __future__ import annotations
-
 from raft.confchange import decode_change
 from raft.read_only import decode_round
 from raft.types import (

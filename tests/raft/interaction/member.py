@@ -4,8 +4,6 @@ Invariant: `log` holds the durable state, and `writes` the pending writes in ord
 Invariant: a crash loses `writes`, `applies` and everything applied since the last flush.
 """
 
-from __future__ import annotations
-
 import random
 from collections import deque
 from dataclasses import dataclass, field

@@ -8,8 +8,6 @@
 A new transcript needs the commands only; `pytest --rewrite` adds what they print.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 
 SEPARATOR = "----"

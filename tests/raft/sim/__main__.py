@@ -3,8 +3,6 @@
 Exit codes: 0 all passed, 127 raft/ raised or failed an assertion, 128 no progress after healing, 129 safety violation.
 """
 
-from __future__ import annotations
-
 import argparse
 import sys
 import time

@@ -8,8 +8,6 @@ seed.
 Mutations that reproduce bugs of real systems come from jepsen/bugs.
 """
 
-from __future__ import annotations
-
 from contextlib import AbstractContextManager
 from dataclasses import dataclass
 

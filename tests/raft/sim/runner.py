@@ -3,8 +3,6 @@
 Invariant: a chunk of seeds gives the same result in any process, regardless of other chunks.
 """
 
-from __future__ import annotations
-
 import gc
 from collections import Counter
 from collections.abc import Generator, Sequence

@@ -1,7 +1,5 @@
 """Shared by the two state machine tests: a private event loop, a backend, and tracking of durable submissions."""
 
-from __future__ import annotations
-
 import asyncio
 import random
 import selectors

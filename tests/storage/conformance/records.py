@@ -1,7 +1,5 @@
 """Keys and records of one shard, and shorthand for flushing and scanning them."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from kvstore.storage.protocol import Record, ShardChange, StateStore

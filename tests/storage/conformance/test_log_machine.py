@@ -4,8 +4,6 @@ Hypothesis drives a store and a model, which keeps the log after each submission
 those, and no older than the last that was reported durable.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field, replace
 from typing import Any
 

@@ -1,7 +1,5 @@
 """The LMDB and in-memory log stores both satisfy `protocol.LogStore`, also across restarts and crashes."""
 
-from __future__ import annotations
-
 import asyncio
 import gc
 

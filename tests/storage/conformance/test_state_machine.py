@@ -5,8 +5,6 @@ state after a crash must be one of those, and no older than the last that was re
 hold anything.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import dataclass, field, replace
 

@@ -1,7 +1,5 @@
 """The LMDB and in-memory state stores both satisfy `protocol.StateStore`, also across flushes, restarts and crashes."""
 
-from __future__ import annotations
-
 import asyncio
 import random
 from collections.abc import Sequence

@@ -7,8 +7,6 @@ Invariant: the replacement is never longer than the original. The decoder's HPAC
            than the encoder's, and indexes count from the newest entry, so every index keeps its meaning.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 PREFACE = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n"

@@ -6,8 +6,6 @@ Invariant: credentials are checked before a body is read, and a public method ta
 Invariant: a keyspace decodes one costly request at a time. Large requests and responses are charged to pools.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import logging

@@ -6,8 +6,6 @@ ignores unknown fields, so a misspelt comparison would become EQUAL. It also can
 Invariant: any input gives a message or an RpcError, after a bounded amount of work.
 """
 
-from __future__ import annotations
-
 import binascii
 import json
 import re

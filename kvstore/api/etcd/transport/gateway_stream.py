@@ -5,8 +5,6 @@ Invariant: queued messages are charged to the pool that `has_room` consults. Whi
            are charged to the connection instead, so a stalled client takes no room from the other streams.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections import deque
 from collections.abc import Awaitable, Iterator

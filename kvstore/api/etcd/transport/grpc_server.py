@@ -5,8 +5,6 @@ Invariant: a streaming call returns flow-control credit only while its handler w
 Invariant: a connection decodes one costly request at a time, in slices, and is charged for what it becomes.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections.abc import Awaitable, Callable

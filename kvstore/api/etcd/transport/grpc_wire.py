@@ -1,7 +1,5 @@
 """gRPC's encoding on HTTP/2: message frames, compression, timeouts and status trailers."""
 
-from __future__ import annotations
-
 import struct
 import zlib
 from collections.abc import Generator
@@ -62,7 +60,7 @@ def decode_small(kind: Message, frame: bytes) -> Message | None:
         return None
     try:
         return kind.FromString(frame[PREFIX_BYTES:])
-    except (DecodeError, UnicodeDecodeError):
+    except DecodeError, UnicodeDecodeError:
         return None
 
 
@@ -72,7 +70,7 @@ def decode_cheap(kind: Message, frame: bytes, encoding: bytes, bytes_max: int) -
     if not frame[0] and (size <= TINY_BYTES or (size <= STEP_BYTES and not containers(kind.DESCRIPTOR))):
         try:
             return kind.FromString(frame[PREFIX_BYTES:]), size
-        except (DecodeError, UnicodeDecodeError):
+        except DecodeError, UnicodeDecodeError:
             pass  # it may only be deeply nested
     try:
         next(decode(kind, frame, encoding, bytes_max))

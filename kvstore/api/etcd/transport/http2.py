@@ -9,8 +9,6 @@ Invariant: output beyond one write per loop iteration waits for the turn of the 
 Invariant: a client that reads gets GOAWAY before its connection ends.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections.abc import Callable, Sequence

@@ -4,8 +4,6 @@ Invariant: the HTTP/2 library has rejected line breaks in headers and a wrong co
            one request.
 """
 
-from __future__ import annotations
-
 import asyncio
 from typing import Any
 

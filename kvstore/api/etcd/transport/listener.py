@@ -4,8 +4,6 @@ Invariant: every connection holds one of the node's client slots, and never a sl
 Invariant: when TLS is required, no plaintext request is served.
 """
 
-from __future__ import annotations
-
 import asyncio
 import socket
 import ssl
