@@ -134,7 +134,7 @@ def _parse_key(text: str, where: str) -> bytes:
     if re.fullmatch(r"[0-9a-fA-F]{64}", text):
         return bytes.fromhex(text)
     if re.fullmatch(r"[0-9a-zA-Z+/_-]{43}=", text):
-        return base64.urlsafe_b64decode(text)
+        return base64.b64decode(text.replace("-", "+").replace("_", "/"))
     raise InvalidKeyFile(f"{where}: expected a key of {KEY_BYTES} bytes, as 64 hex digits or 44 base64 characters")
 
 

@@ -5,7 +5,6 @@ A token is not a credential. The checksum detects damage, and access is checked 
 Invariant: for any text, `decode_token` returns a valid position or raises InvalidResumeToken.
 """
 
-import base64
 import zlib
 from hashlib import blake2b
 from itertools import pairwise
@@ -16,6 +15,7 @@ import msgspec
 from kvstore.base.errors import InvalidResumeToken
 from kvstore.base.limits import LONG_KEY_BYTES_MAX, MIB, POSITION_PIECES_MAX
 from kvstore.base.position import UNLISTED, Position
+from kvstore.base.url_base64 import from_url_base64, to_url_base64
 
 TOKEN_CHARACTERS_MAX = 3 * MIB  # fits in one request
 _FORMAT = "w1"  # starts with a letter, so that a token never looks like a command-line option
@@ -40,7 +40,7 @@ def decode_token(token: str) -> tuple[bytes, Position]:
     if len(token) > TOKEN_CHARACTERS_MAX:
         raise InvalidResumeToken(f"a resume token has at most {TOKEN_CHARACTERS_MAX} characters")
     try:
-        body = base64.urlsafe_b64decode(token.removeprefix(_FORMAT) + "==")[:-4]
+        body = from_url_base64(token.removeprefix(_FORMAT))[:-4]
         if _text(body) == token:
             origin, pieces, end = _decoder.decode(body)
             bounds = [start for start, _ in pieces] + ([end] if end else [])
@@ -62,4 +62,4 @@ def resumed_position(token: str, origin: bytes, start: bytes, end: bytes) -> Pos
 
 
 def _text(body: bytes) -> str:
-    return _FORMAT + base64.urlsafe_b64encode(body + zlib.crc32(body).to_bytes(4, "big")).rstrip(b"=").decode()
+    return _FORMAT + to_url_base64(body + zlib.crc32(body).to_bytes(4, "big"))

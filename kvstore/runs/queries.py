@@ -1,7 +1,6 @@
 """Lists and describes runs, with bounded work per call. Foreign and damaged keys are skipped."""
 
 import asyncio
-import base64
 from collections.abc import AsyncIterator, Callable, Iterable, Mapping
 from functools import partial
 from typing import Any
@@ -11,6 +10,7 @@ from msgspec.structs import asdict
 from kvstore.base.errors import Invalid
 from kvstore.base.limits import MIB
 from kvstore.base.time_corrections import Corrections
+from kvstore.base.url_base64 import from_url_base64, to_url_base64
 from kvstore.operations import Item
 from kvstore.runs import envelope
 from kvstore.runs import keys as layout
@@ -225,12 +225,12 @@ async def _indexed(store: Store, item: Item) -> Run | None:
 
 
 def cursor_of(before: bytes) -> str:
-    return base64.urlsafe_b64encode(b"1:" + before).decode().rstrip("=")
+    return to_url_base64(b"1:" + before)
 
 
 def parse_cursor(cursor: str) -> bytes:
     try:
-        before = base64.urlsafe_b64decode(cursor + "==")[2:]
+        before = from_url_base64(cursor)[2:]
     except ValueError, TypeError:
         before = b""
     if not before or cursor_of(before) != cursor:

@@ -60,7 +60,7 @@ def undefined_names(code):
     for table in tables:
         tables += table.get_children()
         used |= {one.get_name() for one in table.get_symbols() if one.is_referenced() and one.is_global()}
-    return sorted(used - defined - set(dir(builtins)))
+    return sorted(used - defined - {*dir(builtins), "__conditional_annotations__"})  # the compiler adds that
 
 
 def test_undefined_names_are_found():

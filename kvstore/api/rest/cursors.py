@@ -8,7 +8,6 @@ Invariant: consecutive pages cover [start, end) without gaps or overlaps, across
 Invariant: a cursor stays within its request's range.
 """
 
-from base64 import urlsafe_b64decode, urlsafe_b64encode
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 
@@ -16,6 +15,7 @@ from kvstore.base.errors import Invalid, TooLarge
 from kvstore.base.key_ranges import prefix_end
 from kvstore.base.limits import LONG_KEY_BYTES_MAX
 from kvstore.base.shards import Route
+from kvstore.base.url_base64 import from_url_base64, to_url_base64
 
 _TOKEN_VERSION = 1
 
@@ -84,13 +84,13 @@ def encode_cursor(rest: Span | None, *, reverse: bool) -> str | None:
     if rest is None:
         return None
     position = rest.end if reverse else rest.start
-    return urlsafe_b64encode(bytes((_TOKEN_VERSION, reverse)) + position).rstrip(b"=").decode()
+    return to_url_base64(bytes((_TOKEN_VERSION, reverse)) + position)
 
 
 def resume(span: Span, token: bytes, *, reverse: bool) -> Span:
     """The span that is left at a cursor. Raises Invalid when the token was not made for this range."""
     try:
-        data = urlsafe_b64decode(token + b"=" * (-len(token) % 4))
+        data = from_url_base64(token)
     except ValueError:
         data = b""
     position = data[2:]

@@ -2,7 +2,6 @@
 
 import asyncio
 import secrets
-from base64 import urlsafe_b64encode
 from collections.abc import Mapping
 from hashlib import blake2b
 from typing import Any
@@ -31,6 +30,7 @@ from kvstore.api.rest.call import RestCall
 from kvstore.api.rest.conditions import refuse_conditions
 from kvstore.base.errors import Invalid, KVError, LeaseNotFound, Overloaded, Timeout
 from kvstore.base.limits import SESSION_BYTES, Limits
+from kvstore.base.url_base64 import to_url_base64
 from kvstore.operations import GetTtl
 from kvstore.operations.leases import (
     LEASE_PAGE_MAX,
@@ -163,7 +163,7 @@ def _page_in(query: Mapping[str, bytes]) -> tuple[int, bytes]:
 
 
 def _cursor(cursor: bytes | None) -> str | None:
-    return None if cursor is None else urlsafe_b64encode(cursor).rstrip(b"=").decode()
+    return None if cursor is None else to_url_base64(cursor)
 
 
 def _lease(info: LeaseInfo) -> dict[str, Any]:

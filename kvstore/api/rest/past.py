@@ -1,13 +1,13 @@
 """The times, cursors and changes in requests and responses that read a range's past."""
 
 import struct
-from base64 import urlsafe_b64decode, urlsafe_b64encode
 from collections.abc import Mapping
 from typing import Any
 
 from kvstore.api.http.encoding import Format, bytes_field, found_json, found_msgpack
 from kvstore.base.errors import Invalid
 from kvstore.base.times import format_ms, parse_rfc_3339, to_ms
+from kvstore.base.url_base64 import from_url_base64, to_url_base64
 from kvstore.operations.past import NEWEST, OLDEST, Mark, TimedChange
 
 _CURSOR_VERSION = 2  # that of a scan's cursor is 1
@@ -36,7 +36,7 @@ def marks_in(query: Mapping[str, bytes]) -> tuple[Mark, Mark]:
     if "cursor" not in query:
         return first, stop
     try:
-        data = urlsafe_b64decode(query["cursor"] + b"==")
+        data = from_url_base64(query["cursor"])
         version, time_ms, revision = _CURSOR.unpack_from(data)
         mark = Mark(time_ms, revision, data[_CURSOR.size :])
         if version == _CURSOR_VERSION and first.order <= mark.order < stop.order:
@@ -49,7 +49,7 @@ def marks_in(query: Mapping[str, bytes]) -> tuple[Mark, Mark]:
 def encode_mark(mark: Mark | None) -> str | None:
     if mark is None:
         return None
-    return urlsafe_b64encode(_CURSOR.pack(_CURSOR_VERSION, *mark[:2]) + mark.key).rstrip(b"=").decode()
+    return to_url_base64(_CURSOR.pack(_CURSOR_VERSION, *mark[:2]) + mark.key)
 
 
 def change_document(change: TimedChange, format_: Format) -> dict[str, Any]:
