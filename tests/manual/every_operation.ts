@@ -2,8 +2,8 @@
 import assert from "node:assert/strict";
 import { setTimeout } from "node:timers/promises";
 import { EventSourceParserStream } from "eventsource-parser/stream";
-import { kv } from "./client.js";
-import type { operations } from "./kvstore.js";
+import { kv } from "./client.ts";
+import type { operations } from "./kvstore.d.ts";
 
 // A body that is typed `unknown` checks nothing. Only these may have one: values, backups and documents for people.
 type Untyped<Body> = Body extends { content: infer Media } ? (unknown extends Media[keyof Media] ? true : never) : never;

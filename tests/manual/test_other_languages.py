@@ -24,7 +24,7 @@ pytestmark = [
 ]
 QUIET_NPM = {f"npm_config_{name}": "false" for name in ("audit", "fund", "update_notifier")}
 QUIET_NPM["npm_config_prefer_offline"] = "true"
-TSC = "npx tsc --strict --skipLibCheck --module nodenext --target es2022"
+TSC = "npx tsc --noEmit --strict --skipLibCheck --module nodenext --allowImportingTsExtensions"
 NOT_JSON = {"stream", "restore", "mirror"}  # a WebSocket, and MessagePack from a backup or an archive
 ONLY_REFUSED = {  # a success would need a worker, a running operator or a spare node
     "readPublished", "forkRun", "retryRun", "cancelOperator", "joinMember", "removeMember", "removeHost",
@@ -84,5 +84,5 @@ def test_a_generated_typescript_client(tmp_path):
             else:
                 (project / name).write_text(text)
         shutil.copy(Path(__file__).with_name("every_operation.ts"), project)
-        printed = run(f"{TSC} every_operation.ts && node every_operation.js")
+        printed = run(f"{TSC} every_operation.ts && node every_operation.ts")
     check_responses(json.loads((project / "openapi.json").read_text()), list(map(json.loads, printed.splitlines())))
