@@ -17,6 +17,7 @@ from kvstore.runs.records import Entry
 from kvstore.workflows.engine import cancellation
 from kvstore.workflows.engine.cancellation import CancellableTask, Observed, Shield
 from kvstore.workflows.engine.cleanup import Sites, call_sites
+from kvstore.workflows.engine.frozen_cancellations import DeferringTask, LateDeferringTask
 from kvstore.workflows.errors import WorkflowError
 
 CALLBACKS_MAX = 1_000_000  # between two journal entries
@@ -79,15 +80,18 @@ class SignalTask(_Task):
         return super().__await__()
 
 
-_TASK_CLASSES = {  # by whether the scheduler is frozen, and whether the task waits for a signal
-    (frozen, kind is SignalTask): type(kind.__name__, (kind, base), {})
-    for frozen, base in ((False, CancellableTask), (True, asyncio.Task))
+PYTHONS = {"current": asyncio.Task, "3.12": DeferringTask, "late 3.12": LateDeferringTask, "3.11": DeferringTask}
+"""Those whose asyncio a journal may follow, in the order to try, and the class of their frozen tasks."""
+_TASK_CLASSES = {  # by the base class, and whether the task waits for a signal
+    (base, kind is SignalTask): type(kind.__name__, (kind, base), {})
+    for base in (CancellableTask, *PYTHONS.values())
     for kind in (_Task, SignalTask)
 }
 
 
 class Scheduler(asyncio.AbstractEventLoop):
-    frozen = False  # tasks are cancelled by asyncio's rules, as in journals from before release 0.6.0
+    frozen = False  # tasks are cancelled as before release 0.6.0
+    python = "current"  # one of PYTHONS
     watch: Callable[[], AbstractContextManager[None]] = staticmethod(nullcontext)  # may interrupt the code
 
     def __init__(self) -> None:
@@ -128,6 +132,8 @@ class Scheduler(asyncio.AbstractEventLoop):
             handle, context, callback, args = self._queue.popleft()
             if not handle.cancelled():
                 self.callback = callback
+                if self.frozen and isinstance(task := getattr(callback, "__self__", None), DeferringTask):
+                    task.before_step()
                 try:
                     context.run(callback, *args)
                 except (Exception, SystemExit) as error:
@@ -166,13 +172,18 @@ class Scheduler(asyncio.AbstractEventLoop):
         return handle
 
     def create_future(self) -> asyncio.Future[Any]:
+        if self.frozen and isinstance(task := asyncio.current_task(self), DeferringTask):
+            task.before_new_work()
         return asyncio.Future(loop=self)
 
     def create_task(self, coro: Any, *, name: Any = None, context: Any = None, **_: Any) -> asyncio.Task[Any]:
         if self._created and _inside_as_completed():
             coro.close()
             self.refuse("asyncio.as_completed starts coroutines in random order: wrap each in asyncio.create_task")
-        kind = _TASK_CLASSES[self.frozen, getattr(coro, "__qualname__", "") == "wait_signal"]
+        base = PYTHONS[self.python] if self.frozen else CancellableTask
+        kind = _TASK_CLASSES[base, getattr(coro, "__qualname__", "") == "wait_signal"]
+        if self.frozen and isinstance(parent := asyncio.current_task(self), DeferringTask):
+            parent.before_new_work()
         if not self.frozen and asyncio.iscoroutine(coro):  # otherwise the task raises TypeError
             coro = Observed(coro)
         self._created += 1

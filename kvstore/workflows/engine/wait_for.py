@@ -1,41 +1,84 @@
-"""Recognizes a call of `asyncio.wait_for`, which started a task in the workers of earlier releases on Python 3.11.
+"""`asyncio.wait_for` as it was on Python 3.11, for the journals that earlier releases wrote there.
 
-Positions count within a task, so their journals differ. A run records which kind of worker it met first, and later
-workers number its calls in that way.
+It started a task. Positions count within a task, and a task unwinds on its own when it is cancelled, so the same code
+has another journal. Frozen: the order of the calls to the event loop below is part of those journals.
 """
 
 import asyncio
-import inspect
-from collections.abc import Iterator
-from itertools import islice
+import sys
+from collections.abc import Awaitable, Callable
 from types import FrameType
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 PATCH = "asyncio.wait_for starts a task"
+"""Records whether the first worker that passed a coroutine to it gave that a branch of its own."""
 _WAIT_FOR = asyncio.wait_for.__code__
-_DEPTH = 7  # frames from here to wait_for, through asyncio.timeout
+_WORK, _SECONDS = _WAIT_FOR.co_varnames[:2]
+_ENTER_TIMEOUT = asyncio.Timeout.__aenter__.__code__
+
+type Start = Callable[[Awaitable[Any]], asyncio.Future[Any]]
 
 
 class WaitFor(NamedTuple):
+    """A call that is about to await its argument."""
+
     frame: FrameType
 
+    @property
+    def has_future(self) -> bool:
+        return asyncio.isfuture(self.frame.f_locals[_WORK])
+
     def is_calling(self) -> bool:
-        return any(frame is self.frame for frame in _stack())
+        frame: FrameType | None = sys._getframe()
+        while frame is not None and frame is not self.frame:
+            frame = frame.f_back
+        return frame is not None
+
+    def use_task(self, start: Start) -> None:
+        """Replace the argument. The call's own timer must then never fire."""
+        names = self.frame.f_locals
+        names[_WORK] = _in_task(names[_WORK], names[_SECONDS], start)
 
 
 def setting_timer() -> WaitFor | None:
-    """The call that the event loop's caller is setting a timer for, unless it waits for an existing future."""
-    for frame in islice(_stack(), _DEPTH):
-        if frame.f_code is _WAIT_FOR:
-            return None if asyncio.isfuture(frame.f_locals[_WAIT_FOR.co_varnames[0]]) else WaitFor(frame)
-        if not str(frame.f_globals.get("__name__")).startswith(("kvstore.workflows.", asyncio.timeout.__module__)):
-            break
-    return None
+    """The call for which `call_at`, which calls this, is setting a timer."""
+    entering = sys._getframe(3)  # above call_at and Timeout.reschedule
+    frame = entering.f_back if entering.f_code is _ENTER_TIMEOUT else None
+    return WaitFor(frame) if frame is not None and frame.f_code is _WAIT_FOR else None
 
 
-def _stack() -> Iterator[FrameType]:
-    frame = inspect.currentframe()
-    frame = frame and frame.f_back
-    while frame is not None:
-        yield frame
-        frame = frame.f_back
+async def _in_task(work: Awaitable[Any], seconds: float, start: Start) -> Any:
+    loop = asyncio.get_running_loop()
+    alarm = _Alarm()
+    timer = loop.call_later(seconds, alarm.ring, None)
+    (task := start(work)).add_done_callback(alarm.ring)
+
+    async def stop() -> None:
+        task.remove_done_callback(alarm.ring)
+        task.add_done_callback((ended := _Alarm()).ring)
+        task.cancel()
+        await ended.rung
+
+    try:
+        await alarm.rung
+    except asyncio.CancelledError:
+        if not task.done():
+            await stop()
+            raise
+    else:
+        if not task.done():
+            await stop()
+            if task.cancelled():
+                raise TimeoutError
+    finally:
+        timer.cancel()
+    return task.result()
+
+
+class _Alarm:
+    def __init__(self) -> None:
+        self.rung: asyncio.Future[None] = asyncio.get_running_loop().create_future()
+
+    def ring(self, _: object) -> None:
+        if not self.rung.done():
+            self.rung.set_result(None)
