@@ -42,6 +42,7 @@ class BytecodeCounter:
         if function.name is None:
             return None
         self.calls += 1
+        frame.f_trace = function.on_event if self.is_counting else None  # Python ignores the next flag without it
         frame.f_trace_lines, frame.f_trace_opcodes = False, self.is_counting
         return function.on_event if self.is_counting else None
 
