@@ -124,7 +124,7 @@ def test_a_foreign_file(tmp_path: Path) -> None:
 
 def test_unreadable_format_is_not_data_loss(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, engine: int) -> None:
     path = build(tmp_path / "env", keys=1, value_bytes=10)
-    monkeypatch.setattr(lmdb, "version", lambda: (1 - engine, 0, 0))
+    monkeypatch.setattr(lmdb, "version", lambda **_: (1 - engine, 0, 0))
     with pytest.raises(StartRefused, match="pip install") as missing_engine:
         check_data_file(path.parent)
     known, future = (struct.pack("=II", 0xBEEFC0DE, version) for version in ((1, 3)[engine], 4))

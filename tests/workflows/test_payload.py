@@ -1,5 +1,7 @@
 """Payloads come back by type hints, and unusable ones raise PayloadError."""
 
+from __future__ import annotations  # many programs have it, so their hints are strings
+
 from dataclasses import dataclass
 from datetime import UTC, datetime
 from decimal import Decimal

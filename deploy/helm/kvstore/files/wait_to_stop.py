@@ -34,7 +34,7 @@ def serves() -> bool:
         node = http.client.HTTPSConnection(os.environ["KVSTORE_ADVERTISE"], context=context, timeout=3)
         node.request("GET", "/readyz?partial=true")
         return node.getresponse().status == 200
-    except OSError, http.client.HTTPException:
+    except (OSError, http.client.HTTPException):
         return False
 
 
