@@ -20,6 +20,7 @@ from weakref import WeakKeyDictionary
 from kvstore.workflows.engine import asyncio_internals as internals
 
 REPETITIONS_MAX = 100  # of one cancellation, to a task that keeps catching it
+_GROUP_CANCELS = "TaskGroup.cancel works inside a shield"  # a patch, because it did not in release 0.6.0
 
 _moments = itertools.count(1)  # orders requests, and the entries into blocks and shields
 _entered = WeakKeyDictionary[internals.Block, int]()
@@ -31,6 +32,8 @@ class Loop(Protocol):
     def before_cancellation(self) -> None: ...
 
     def is_cleaning_up(self) -> bool: ...
+
+    def patched(self, name: str) -> bool: ...
 
     def exhaust(self, problem: str) -> NoReturn: ...
 
@@ -98,6 +101,9 @@ class CancellableTask(asyncio.Task[Any]):
             self._trouble_group()  # its body may have failed
         if (block := internals.block_of(loop.callback)) is not None and internals.task_in(block) is not self:
             block = None  # the task is a child of that group, or the cancelled task awaits it
+        caller = sys._getframe(1)
+        if self.shields and caller.f_code is asyncio.TaskGroup.cancel.__code__ and loop.patched(_GROUP_CANCELS):
+            block = caller.f_locals["self"]
         request = _Request(block, next(_moments), self._handled, "raised")
         self._troubled |= any(block or other.block for other in self._standing())
         self._requests += (request,)
