@@ -3,18 +3,18 @@
 Invariant: no other Compose project, port or secret on the machine is affected.
 """
 
-import json
 import os
 import shutil
 import subprocess
 import sys
 import time
-import urllib.request
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
+
+from tests.deploy.fetch import get_json
 
 ROOT = Path(__file__).parent.parent.parent
 PARTS = (
@@ -158,8 +158,7 @@ class Compose:
 
     def get(self, node: str, path: str, *, seconds: float = 10) -> Any:
         """GET a path from the node and return the decoded JSON. Raises HTTPError."""
-        with urllib.request.urlopen(f"{self.url(node)}{path}", timeout=seconds) as answer:
-            return json.load(answer)
+        return get_json(f"{self.url(node)}{path}", seconds)
 
     def leader(self, node: str, shard: int = 2, *, seconds: float = 30) -> str:
         """Return the shard's leader according to `node`, waiting for an election if necessary."""

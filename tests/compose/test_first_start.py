@@ -5,7 +5,6 @@ address. Prometheus and Grafana start too. If their images are missing, stand-in
 the machine's `prometheus`, and the one for Grafana does nothing.
 """
 
-import json
 import os
 import re
 import shlex
@@ -14,7 +13,6 @@ import sys
 from collections.abc import Iterator
 from contextlib import suppress
 from pathlib import Path
-from urllib.request import urlopen
 
 import pytest
 import yaml
@@ -31,6 +29,7 @@ from tests.compose.compose import (
     own_address,
     run,
 )
+from tests.deploy.fetch import get_json
 from tests.deploy.files import generations, printed
 
 FOUNDERS = ("n1", "n2", "n3")
@@ -122,11 +121,9 @@ def test_the_override_with_tls_and_authentication(compose, command):
         kv.get("key")
 
     def scraped():
-        with (
-            suppress(OSError),
-            urlopen(f"http://{compose.address}:9090/api/v1/query?query=up==1", timeout=10) as answer,
-        ):
-            return {one["metric"]["instance"] for one in json.load(answer)["data"]["result"]}
+        with suppress(OSError):
+            answer = get_json(f"http://{compose.address}:9090/api/v1/query?query=up==1")
+            return {one["metric"]["instance"] for one in answer["data"]["result"]}
 
     compose.environment |= SECURE
     compose("--profile", "five", "--profile", "archive", "up", "-d")

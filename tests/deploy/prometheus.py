@@ -9,13 +9,13 @@ import shutil
 import socket
 import time
 import urllib.parse
-import urllib.request
 from collections.abc import Mapping
 from pathlib import Path
 from types import TracebackType
 from typing import Any, Self
 
 from kvstore.testing.polling import until
+from tests.deploy.fetch import get_json
 
 START_SECONDS_MAX = 20.0
 
@@ -96,11 +96,7 @@ class Prometheus:
             return False
 
     async def _get(self, path: str) -> Any:
-        def get() -> Any:
-            with urllib.request.urlopen(f"http://127.0.0.1:{self._port}{path}", timeout=5) as answer:
-                return json.load(answer)["data"]
-
-        return await asyncio.to_thread(get)
+        return (await asyncio.to_thread(get_json, f"http://127.0.0.1:{self._port}{path}", 5))["data"]
 
     async def query(self, expression: str) -> list[dict[str, Any]]:
         """Return the samples of an instant query. Raises HTTPError if the expression is invalid."""
