@@ -327,12 +327,18 @@ def new_command_loop() -> asyncio.AbstractEventLoop:
 
 
 def _on_loop_error(loop: asyncio.AbstractEventLoop, context: dict[str, Any]) -> None:
-    """If a connection attempt is cancelled just as its TLS handshake ends, uvloop still writes to the closed socket.
+    """If a connection attempt is cancelled just as its TLS handshake ends, uvloop still writes to the closed socket,
+    or leaves the handshake's error in a future that nothing reads.
 
     That is common when CPU is short. The request has its own outcome, so the loop's traceback adds nothing.
     """
+    import asyncio
+    import ssl
+
+    error = context.get("exception")
     is_tls = type(context.get("protocol")).__name__ == "SSLProtocol"  # uvloop does not export the class
-    if not (is_tls and isinstance(context.get("exception"), RuntimeError)):
+    is_unread = type(context.get("future")) is asyncio.Future and isinstance(error, ssl.SSLError)
+    if not (is_unread or (is_tls and isinstance(error, RuntimeError))):
         loop.default_exception_handler(context)
 
 

@@ -1,6 +1,7 @@
 """What a script relies on: exact values in pipes, and exit codes that were checked."""
 
 import asyncio
+import gc
 import json
 import os
 import resource
@@ -260,3 +261,23 @@ def test_a_cancelled_handshake_prints_no_traceback(tmp_path: Path, caplog: pytes
         runner.run(cancel_handshakes(cluster.address("n1"), context))
         runner.get_loop().call_exception_handler({"message": "a bug", "exception": RuntimeError()})
     assert [record.getMessage() for record in caplog.records if record.name == "asyncio"] == ["a bug"]
+
+
+def test_a_handshake_that_fails_as_it_is_cancelled_prints_no_traceback(caplog):
+    async def cancel_after(turns):
+        ours, theirs = socket.socketpair()
+        with ours, theirs:
+            theirs.sendall(b"HTTP/1.1 400 Bad Request\r\n\r\n")
+            options = {"sock": ours, "ssl": ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT), "server_hostname": "node"}
+            attempt = asyncio.create_task(asyncio.get_running_loop().create_connection(asyncio.Protocol, **options))
+            for _ in range(turns):
+                await asyncio.sleep(0)
+            attempt.cancel()
+            with suppress(asyncio.CancelledError, ssl.SSLError):
+                await attempt
+
+    with asyncio.Runner(loop_factory=new_command_loop) as runner:
+        for turns in range(5):
+            runner.run(cancel_after(turns))
+    gc.collect()
+    assert [record.getMessage() for record in caplog.records if record.name == "asyncio"] == []
