@@ -8,7 +8,6 @@ import signal
 import subprocess
 import sys
 import time
-import urllib.request
 from itertools import count, pairwise
 
 import pytest
@@ -34,6 +33,7 @@ from kvstore.testing.checked_load import Load
 from kvstore.testing.polling import until
 from tests.cli.conftest import Kvctl
 from tests.cli.serve_process import two_free_ports
+from tests.deploy.fetch import get_text
 
 
 class FakeNode:
@@ -384,8 +384,8 @@ async def test_a_real_node_that_hangs_leaves_its_stack_and_is_counted(tmp_path):
 
     async def exports(*lines):
         def scrape():
-            with contextlib.suppress(OSError), urllib.request.urlopen(f"http://127.0.0.1:{port}/metrics") as response:
-                return response.read().decode()
+            with contextlib.suppress(OSError):
+                return get_text(f"http://127.0.0.1:{port}/metrics")
 
         async def has_them():
             return set(lines) <= set((await asyncio.to_thread(scrape) or "").splitlines())
