@@ -101,9 +101,7 @@ async def _fill(cluster: ProcessCluster, keys: int, *, listed: int) -> None:
     async def filler(kv: Client) -> None:
         for first in firsts:
             pairs = [(key_of(number), VALUE) for number in range(first, first + 1_000)]
-            for outcome in await kv.put_many(pairs, ttl=TTL_SECONDS):
-                if isinstance(outcome, BaseException):
-                    raise outcome
+            await kv.put_many(pairs, ttl=TTL_SECONDS)
 
     async with cluster.client(timeout=clusters.TIMEOUT_SECONDS) as kv:
         await asyncio.gather(*(filler(kv) for _ in range(4)))

@@ -91,7 +91,7 @@ class Answers:
 
     async def _gets(self) -> None:
         keys = [*self._model.history, *(random_key(self._rng) for _ in range(SAMPLE_KEYS))]
-        found = dict(zip(keys, await self._client.get_many(keys), strict=True))
+        found = dict(zip(keys, await self._client.get_many(keys, return_exceptions=True), strict=True))
         compare(
             "gets",
             {key: await self._client.get(key) if isinstance(one, Exception) else one for key, one in found.items()},

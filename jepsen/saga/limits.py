@@ -185,7 +185,8 @@ class Jobs:
         left = [item.key async for item in items if LIMIT_KEY.match(item.key)]
         while left and self._kv.time() < deadline:
             await asyncio.sleep(1)
-            left = [key for key, value in zip(left, await self._kv.get_many(left), strict=True) if value is not None]
+            values = await self._kv.get_many(left, return_exceptions=True)  # an error keeps its key for the next round
+            left = [key for key, value in zip(left, values, strict=True) if value is not None]
         return [f"leak: {key.decode()} remains" for key in left]
 
 

@@ -1,8 +1,9 @@
 """Converts raw results into the values and errors that `Client` returns."""
 
 import asyncio
+import copy
 from dataclasses import dataclass
-from typing import Any
+from typing import Any, cast
 
 from kvstore.base.errors import KVError, Timeout
 from kvstore.client.dispatch.dispatcher import StaleAnswer
@@ -36,6 +37,22 @@ def value_of(result: Any) -> bytes | KVError | None:
     if type(result) is Found:
         return result.value
     return result if result is None or isinstance(result, KVError) else unexpected(result)
+
+
+def all_succeeded[T](results: list[T | KVError], *, writes: bool) -> list[T]:
+    """Return the results of `get_many` or `put_many`, or raise one key's error with all of them as its `detail`.
+
+    An unknown outcome takes precedence. The error is definite only if the whole call had no effect.
+    """
+    errors = [(position, result) for position, result in enumerate(results) if isinstance(result, KVError)]
+    if not errors:
+        return cast(list[T], results)
+    position, cause = min(errors, key=lambda pair: pair[1].definite)
+    error = copy.copy(cause)
+    error.message = f"{len(errors)} of {len(results)} keys failed; at index {position}: {cause.message}"
+    error.args, error.detail = (error.message,), results
+    error.definite = cause.definite and (not writes or len(errors) == len(results))
+    raise error
 
 
 def conflict_text(mismatch: Mismatch) -> str:

@@ -21,7 +21,7 @@ from kvstore.base.ids import DEFAULT_KEYSPACE_NAME
 from kvstore.base.limits import SCAN_BYTES_MAX, SCAN_KEYS_MAX
 from kvstore.base.shards import Route
 from kvstore.base.time_corrections import Corrections
-from kvstore.client.answers import StaleRead
+from kvstore.client.answers import StaleRead, all_succeeded
 from kvstore.client.batch import BatchOperation, BatchOperations
 from kvstore.client.blocking.direct import DirectSubmitter, complete
 from kvstore.client.blocking.loop_thread import SHUTTING_DOWN, LoopThread
@@ -172,6 +172,10 @@ class SyncClient:
         self.close()
 
     @property
+    def keyspace(self) -> str:
+        return self._template.keyspace
+
+    @property
     def read_mode(self) -> ReadMode:
         return self._template.read_mode
 
@@ -305,12 +309,54 @@ class SyncClient:
             return SyncBatchBuilder(self, fence)
         return self._wait(self._client.batch(list(operations), fence=fence, timeout=timeout))
 
+    @overload
     def get_many(
-        self, keys: Iterable[Key], *, max_staleness: float | None = None, timeout: float | None = None
-    ) -> list[bytes | KVError | None]:
-        return self._wait(self._client.get_many(list(keys_of(keys)), max_staleness=max_staleness, timeout=timeout))
+        self,
+        keys: Iterable[Key],
+        *,
+        max_staleness: float | None = None,
+        return_exceptions: Literal[False] = False,
+        timeout: float | None = None,
+    ) -> list[bytes | None]: ...
+    @overload
+    def get_many(
+        self,
+        keys: Iterable[Key],
+        *,
+        max_staleness: float | None = None,
+        return_exceptions: bool,
+        timeout: float | None = None,
+    ) -> list[bytes | KVError | None]: ...
+    def get_many(
+        self,
+        keys: Iterable[Key],
+        *,
+        max_staleness: float | None = None,
+        return_exceptions: bool = False,
+        timeout: float | None = None,
+    ) -> list[Any]:
+        return self._wait(
+            self._client.get_many(
+                list(keys_of(keys)), max_staleness=max_staleness, return_exceptions=return_exceptions, timeout=timeout
+            )
+        )
 
-    def put_many(self, items: Pairs, *, ttl: float | None = None, timeout: float | None = None) -> list[int | KVError]:
+    @overload
+    def put_many(
+        self,
+        items: Pairs,
+        *,
+        ttl: float | None = None,
+        return_exceptions: Literal[False] = False,
+        timeout: float | None = None,
+    ) -> list[int]: ...
+    @overload
+    def put_many(
+        self, items: Pairs, *, ttl: float | None = None, return_exceptions: bool, timeout: float | None = None
+    ) -> list[int | KVError]: ...
+    def put_many(
+        self, items: Pairs, *, ttl: float | None = None, return_exceptions: bool = False, timeout: float | None = None
+    ) -> list[Any]:
         """The iterable is read by the calling thread, so that it may use this client itself (to copy a scan)."""
         results: list[int | KVError] = []
         part: list[tuple[Key, Value]] = []
@@ -319,9 +365,10 @@ class SyncClient:
             part.append((key, value))
             size += len(value)
             if len(part) == MANY_WINDOW or size > MANY_BYTES:
-                results += self._wait(self._client.put_many(part, ttl=ttl, timeout=timeout))
+                results += self._wait(self._client.put_many(part, ttl=ttl, return_exceptions=True, timeout=timeout))
                 part, size = [], 0
-        return results + self._wait(self._client.put_many(part, ttl=ttl, timeout=timeout))
+        results += self._wait(self._client.put_many(part, ttl=ttl, return_exceptions=True, timeout=timeout))
+        return results if return_exceptions else all_succeeded(results, writes=True)
 
     # -- transactions
     def transact[T](

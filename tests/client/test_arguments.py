@@ -1,6 +1,7 @@
 """Arguments that are easy to get wrong are refused before anything is written."""
 
 import asyncio
+import pickle
 import random
 from collections.abc import Callable, Iterator
 from typing import Any
@@ -42,6 +43,29 @@ def test_a_string_is_not_a_sequence(call: Call) -> None:
             call("put_many", items)
     assert call("scan_page").items == []
     assert call("put_many", [["a", "1"], ("b", "2")]) == [1, 2]
+
+
+def test_a_call_on_many_keys_raises_if_one_fails(call: Call) -> None:
+    with pytest.raises(Invalid, match="1 of 3 keys failed; at index 1: the key is empty") as caught:
+        call("put_many", [("a", "1"), ("", "2"), ("c", "3")])
+    assert (caught.value.outcome, list(map(type, caught.value.detail))) == ("unknown", [int, Invalid, int])
+    assert caught.value.detail[1].outcome == "failed"
+    with pytest.raises(Invalid) as caught:
+        call("put_many", {"": "2"})
+    assert caught.value.outcome == "failed"
+    with pytest.raises(Invalid) as caught:
+        call("get_many", ["c", "b", ""])
+    copied = pickle.loads(pickle.dumps(caught.value))
+    assert (str(copied), copied.outcome, copied.detail[:2]) == (str(caught.value), "failed", [b"3", None])
+    assert list(map(type, call("put_many", {"": "1", "a": "2"}, return_exceptions=True))) == [Invalid, int]
+    assert list(map(type, call("get_many", ["", "a"], return_exceptions=True))) == [Invalid, bytes]
+
+
+def test_a_failure_in_an_early_part_of_put_many_does_not_hide_the_rest(call: Call, monkeypatch) -> None:
+    monkeypatch.setattr("kvstore.client.sync.MANY_WINDOW", 2)
+    with pytest.raises(Invalid, match="1 of 5 keys") as caught:
+        call("put_many", ((key, "v") for key in ("", "a", "b", "c", "d")))
+    assert caught.value.detail[1:] == [1, 2, 3, 4]
 
 
 def test_deleting_everything(call: Call) -> None:

@@ -170,11 +170,21 @@ async def test_interrupting_the_body_closes() -> None:
 
 
 @simulated
+async def test_put_many_reports_an_unknown_outcome_before_a_refusal() -> None:
+    cluster = Cluster()
+    async with client_of(cluster, timeout=0.3) as kv:
+        cluster.script = lambda node, frame: Act.HANG
+        with pytest.raises(Timeout, match="2 of 2 keys failed; at index 1") as caught:
+            await kv.put_many({"": "1", "k": "1"})
+        assert [error.outcome for error in (caught.value, *caught.value.detail)] == ["unknown", "failed", "unknown"]
+
+
+@simulated
 async def test_unretrieved_errors_are_not_logged() -> None:
     cluster = Cluster()
     async with client_of(cluster, timeout=0.3) as kv:
         cluster.script = lambda node, frame: Act.HANG
-        results = await kv.put_many({f"k{i}": "1" for i in range(5)})
+        results = await kv.put_many({f"k{i}": "1" for i in range(5)}, return_exceptions=True)
         assert all(isinstance(result, Timeout) for result in results)
         call = asyncio.ensure_future(kv.get("a"))
         await asyncio.sleep(0.1)

@@ -111,7 +111,7 @@ async def test_only_a_stalled_or_moved_shard_leaves_the_nodes_frames() -> None:
     cluster = cluster_of(1)
     async with warm_client(cluster) as kv:
         cluster.then(Act.HANG, Refuse(Code.NOT_LEADER), Delay(PATIENCE_SECONDS / 2))
-        await kv.put_many(dict.fromkeys(KEYS, b"v"), timeout=2 * PATIENCE_SECONDS)
+        await kv.put_many(dict.fromkeys(KEYS, b"v"), timeout=2 * PATIENCE_SECONDS, return_exceptions=True)
         for expected in [Mutate, Mutate, Writes], [Writes]:
             take_sent(cluster)
             await kv.put_many(dict.fromkeys(KEYS, b"v"))
@@ -123,7 +123,7 @@ async def test_the_unanswered_part_of_a_frame_has_an_unknown_outcome() -> None:
     cluster = cluster_of(1)
     async with warm_client(cluster) as kv:
         cluster.then(None, Act.HANG_AFTER)
-        first, second, third = await kv.put_many(dict.fromkeys(KEYS[:3], b"v"), timeout=0.2)
+        first, second, third = await kv.put_many(dict.fromkeys(KEYS[:3], b"v"), timeout=0.2, return_exceptions=True)
         assert (first, type(second), second.outcome, third) == (1, Timeout, "unknown", 1)
         assert kv._dispatcher.waiting == 0
 

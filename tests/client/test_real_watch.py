@@ -59,8 +59,9 @@ def test_counts_and_keys(kv):
 
 def test_the_keyspace_decides_the_key_limit(node, kv):
     keys = [b"k" * 480, b"k" * 481, b"k" * 4_096, b"l"]
-    assert [type(one) for one in kv.put_many(dict.fromkeys(keys, "v"))] == [int, TooLarge, TooLarge, int]
-    assert [type(one) for one in kv.get_many(keys)] == [bytes, TooLarge, TooLarge, bytes]
+    results = kv.put_many(dict.fromkeys(keys, "v"), return_exceptions=True)
+    assert [type(one) for one in results] == [int, TooLarge, TooLarge, int]
+    assert [type(one) for one in kv.get_many(keys, return_exceptions=True)] == [bytes, TooLarge, TooLarge, bytes]
     node._call(node.nodes["n1"].admin.keyspaces.create("long", 1, {"long_keys": True}))
     with node.sync_client(keyspace="long", timeout=WAIT) as long, long.watch(keys[2]) as watch:
         long.put_many(dict.fromkeys(keys, "v"))

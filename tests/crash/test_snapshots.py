@@ -72,8 +72,8 @@ async def _leave_behind(cluster: LocalCluster, kv: Client) -> str:
     leader = await cluster.leader()
     behind = next(name for name in ("n3", "n2") if name != leader)
     await cluster.kill(behind)
-    results = [await kv.put_many({b"key-%d-%03d" % (part, n): VALUE for n in range(KEYS // 4)}) for part in range(4)]
-    assert all(type(one) is int for part in results for one in part)
+    for part in range(4):
+        await kv.put_many({b"key-%d-%03d" % (part, n): VALUE for n in range(KEYS // 4)})
     last = max(node.host.core.replicas[2].raw.last_index for node in cluster.nodes.values())
 
     async def compacted() -> bool:

@@ -32,7 +32,8 @@ async def test_no_front_end_bypasses_the_gate(monkeypatch):
             for method, path, body in REQUESTS:
                 async with http.request(method, url(cluster, "n1", path), data=body) as response:
                     assert response.status == 403, (method, path)
-            assert list(map(type, await kv.put_many({"a": "1", "b": "2", "c": "3"}))) == [Forbidden] * 3
+            results = await kv.put_many({"a": "1", "b": "2", "c": "3"}, return_exceptions=True)
+            assert list(map(type, results)) == [Forbidden] * 3
         assert batches == [1] * len(REQUESTS) + [3, 1, 1, 1]  # the client retries a forbidden frame in parts
         assert await kv.get("a") is None
 
