@@ -72,7 +72,7 @@ class Destination:
             try:
                 kept.append(await self.blocking(partial(self._reusable, shape[0], cluster, now_ms, kept)))
             except KeyMismatch as error:
-                raise type(error)(f"cannot resume the backup in {self.url}: {error}") from None
+                raise type(error)(f"cannot resume or replace the backup in {self.url}: {error}") from None
             except (BackupDamaged, FileNotFoundError) as error:
                 on_dropped(f"fetching {shape[0]} again: {error}")
                 self.discard(shape[0])

@@ -84,6 +84,11 @@ class Manifest(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=
         """The keyspaces whose shards were captured at different moments, as all were before version 0.3."""
         if self.program.startswith(("0.1.", "0.2.")):
             return [one.name for one in self.keyspaces]
+        return self.without_snapshot
+
+    @property
+    def without_snapshot(self) -> list[str]:
+        """The keyspaces that were to be one moment, and are not."""
         return self._listed(PER_SHARD)
 
     @property

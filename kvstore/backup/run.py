@@ -79,6 +79,12 @@ class BackupRun:
         self._keep(piece)
         self._advance(piece.records, piece.size)
 
+    async def start_over(self, earlier: Sequence[PieceInfo]) -> None:
+        """Discard an earlier run's snapshots and pieces."""
+        await self._snapshots.abandon()
+        for piece in earlier:
+            self._destination.discard(piece.file)
+
     def _keep(self, piece: PieceInfo) -> None:
         self.pieces[piece.header.keyspace].append(piece)
         self._progressed, self._waiting = time.monotonic(), False

@@ -1,12 +1,13 @@
 """The snapshots that make a backup one moment of each keyspace.
 
-Their tokens are kept with the backup's pieces, so an interrupted run can continue at the same moment.
+Their tokens are kept with the backup's pieces, so a resumed run can continue at the same moment.
 
-Invariant: a backup never fails for lack of a snapshot. The pieces' revisions decide whether a keyspace is consistent.
+Invariant: a backup finishes even without a snapshot. The pieces' revisions decide whether a keyspace is consistent.
 """
 
 from collections.abc import Iterable
 from contextlib import suppress
+from functools import partial
 
 import msgspec
 
@@ -32,6 +33,7 @@ class BackupSnapshots:
         self._store = destination.store
         self._blocking = destination.blocking
         self._tokens: dict[int, SnapshotToken] = {}
+        self._abandoned: dict[int, SnapshotToken] = {}  # of an earlier run; only to be released
         self._pins: dict[int, Pins] = {}  # of the keyspaces that this run has begun
         self.problems: dict[int, str] = {}  # why a keyspace is read per shard
         self.lost: dict[int, Position] = {}  # of the last snapshot that was forgotten
@@ -39,12 +41,18 @@ class BackupSnapshots:
             saved = msgspec.json.decode(b"".join(self._store.read(SNAPSHOTS)), type=dict[int, str])
             self._tokens = {number: SnapshotToken.decode(token) for number, token in saved.items()}
 
+    async def abandon(self) -> None:
+        """Forget the earlier run's snapshots, so that no later run takes the pieces that a bucket keeps for its own."""
+        self._abandoned, self._tokens = self._tokens, {}
+        if self._abandoned:
+            await self._blocking(partial(self._store.delete, SNAPSHOTS))
+
     async def position(self, keyspace: KeyspaceId, *, has_pieces: bool) -> Position | None:
         """The moment at which to read the keyspace, or None. The first call takes the snapshot."""
         number = keyspace.number
         if number not in self._pins:
             pins = self._pins[number] = Pins(self._cluster, keyspace.name)
-            if (earlier := self._tokens.get(number)) is not None:
+            if (earlier := self._abandoned.pop(number, self._tokens.get(number))) is not None:
                 await (pins.hold if has_pieces else pins.release)(earlier.encode())
             if not has_pieces:
                 await self._take(number)

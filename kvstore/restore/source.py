@@ -63,13 +63,16 @@ def backup_source(path: str, store: Store, selection: Selection, show: ShowProgr
         raise CommandFailed("DAMAGED", message, fields={"problems": problems})
     if not quiet:
         note_per_shard(manifest)
+    torn = [name for name in manifest.without_snapshot if not selection.only or name in selection.only]
     restoring = [name for name in manifest.restoring if not selection.only or name in selection.only]
     manifest, without_policy = selection.of(manifest), selection.without_policy(manifest)
     keyspaces = []
     for keyspace in manifest.keyspaces:
         pieces = [piece for piece in manifest.pieces if piece.header.keyspace == keyspace.number]
         keyspaces.append(KeyspaceSource(keyspace, _Pieces(store, pieces), manifest))
-    incomplete = partly_restored(restoring, "use an earlier backup")
+    incomplete = partly_restored(restoring, "use an earlier backup") or not_one_moment(
+        torn, "all that was copied is restored; check those keyspaces, or delete them and use another backup"
+    )
     return Source(
         manifest,
         keyspaces,
@@ -94,6 +97,12 @@ def checked(store: Store, show: ShowProgress) -> tuple[Manifest | None, list[str
 def note_per_shard(found: Manifest) -> None:
     if found.per_shard:
         warn(f"consistent only per shard, not one moment: {', '.join(found.per_shard)}")
+
+
+def not_one_moment(keyspaces: list[str], hint: str) -> CommandFailed | None:
+    """The error for a backup in which these keyspaces were read without a snapshot."""
+    message = f"the backup is not one moment, and may hold part of a transaction, in: {', '.join(keyspaces[:20])}"
+    return CommandFailed("INCOMPLETE", message, hint=hint, fields={"per_shard": keyspaces}) if keyspaces else None
 
 
 def note_restoring(keyspaces: list[str]) -> None:

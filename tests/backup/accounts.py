@@ -41,8 +41,8 @@ class Bank:
     def split(self, key):
         self.ctl("shards", "split", self.shard_of(key), "--at", key)
 
-    def back_up(self):
-        return json.loads(self.ctl("backup", "b", "--only", self.name, "-o", "json").stdout)
+    def back_up(self, *flags):
+        return json.loads(self.ctl("backup", "b", "--only", self.name, "-o", "json", *flags).stdout)
 
     def restored(self):
         self.ctl("restore", "b", "--as", self.name + "-copy")

@@ -41,7 +41,7 @@ def test_a_backup_in_a_bucket_resumes_verifies_and_restores(cluster, s3_url, tmp
         patch.setattr(BackupRun, "_keep", stop)
         assert "STOPPED" in ctl("backup", *place, "--only", "default", "--no-compress", exit_code=1).stderr
     assert "never finished" in ctl.error("restore", *place, exit_code=1)
-    taken = ctl.json("backup", *place, "--only", "default", "--no-compress")
+    taken = ctl.json("backup", *place, "--resume", "--only", "default", "--no-compress")
     assert (taken["kept"], taken["records"], taken["per_shard"]) == (1, 2, [])
     _, *pieces = bucket.list()
     assert [b"secret" in b"".join(bucket.read(name)) for name in pieces] == [not encrypted] * 2

@@ -235,7 +235,7 @@ async def test_a_resumed_backup_omits_a_deleted_keyspace(tmp_path: Path) -> None
         assert (await kvctl(cluster.endpoints, "backup", str(tmp_path)))["records"] == 1
         (tmp_path / "manifest.json").unlink()
         await cluster.nodes["n1"].admin.keyspaces.delete("orders")
-        summary = await kvctl(cluster.endpoints, "backup", str(tmp_path))
+        summary = await kvctl(cluster.endpoints, "backup", str(tmp_path), "--resume")
         assert (summary["records"], [row["name"] for row in summary["keyspaces"]]) == (0, ["default"])
 
 
@@ -315,7 +315,7 @@ async def test_killed_in_the_middle_it_continues(tmp_path: Path, name: str, take
         assert 0 < pieces < 4
         assert "never finished" in await kvctl_fails([], "backup", "verify", str(path))
         assert "not a valid backup" in await kvctl_fails(cluster.endpoints, "restore", str(path))
-        reported = await kvctl(cluster.endpoints, "backup", str(path))
+        reported = await kvctl(cluster.endpoints, "backup", str(path), "--resume")
         assert (reported["kept"], reported["pieces"], reported["records"]) == (pieces, 4, 1_000)
         assert left_over(tmp_path) == []
     async with LocalCluster(1) as cluster, cluster.client() as client:

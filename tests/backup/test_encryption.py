@@ -207,7 +207,7 @@ def test_an_interrupted_backup_reveals_nothing_and_resumes_and_restores(ctl, clu
     for file, code in (("", "KEY_MISSING"), ("new", "WRONG_KEY")):
         assert f"{code}: cannot resume" in ctl("backup", path, *key(file), exit_code=1).stderr
         assert contents(staging) == staged
-    taken = ctl.json("backup", path, "--only", "default", "--no-compress", *key("old"))
+    taken = ctl.json("backup", path, "--resume", "--only", "default", "--no-compress", *key("old"))
     assert (taken["kept"], taken["pieces"], taken["per_shard"]) == (1, 2, [])
     finished = [Path(path).read_bytes()] if path != staging else contents(path).values()
     for data in (*staged.values(), *finished):
@@ -224,7 +224,7 @@ def test_an_interrupted_backup_reveals_nothing_and_resumes_and_restores(ctl, clu
 
 def test_a_backup_resumed_during_a_rotation_needs_only_the_new_key(ctl):
     interrupt_backup(ctl, "b", *key("old"))
-    assert "encrypted with an earlier key" in ctl("backup", "b", *key("both")).stderr
+    assert "encrypted with an earlier key" in ctl("backup", "b", "--resume", *key("both")).stderr
     ctl("backup", "verify", "b", *key("new"))
 
 

@@ -43,7 +43,10 @@ def source(tmp_path, monkeypatch):
 def test_a_tenant_copies_its_keyspace_in_a_live_cluster(source, tmp_path, monkeypatch):
     source("keyspaces", "create", "copy")
     token = source.json("tokens", "create", "owner", "--grant", "shop:admin", "--grant", "copy:admin")["token"]
-    assert source.json("backup", "b", "--keyspace", "shop")["records"] == 2, "--keyspace does not narrow a backup"
+    with monkeypatch.context() as patch:
+        patch.setenv("KVCTL_KEYSPACE", "shop")
+        assert source.json("backup", "b")["records"] == 2, "the variable does not narrow a backup"
+    assert source.json("--keyspace", "shop", "backup", "same", "--only", "shop")["records"] == 1
     source("restore", "b", "--as", "new", exit_code=2)
     source("restore", "b", "--only", "missing", exit_code=3)
     source("backup", "c", "--only", "missing", exit_code=3)
@@ -113,3 +116,23 @@ def test_a_manifest_of_format_2_stays_readable():
     found = read(open_backup(Path(__file__).parent / "format2"))
     assert found.policy.tenants[0].quota_bytes == 1
     assert found.policy.credentials[0].grants[0].prefix_bytes == b"\xff"
+
+
+@pytest.mark.parametrize(
+    "command",
+    [
+        "--keyspace shop backup b",
+        "backup b --keyspace default",
+        "backup b --only other --keyspace shop",
+        "backup verify b --keyspace shop",
+        "--keyspace shop restore b",
+        "--keyspace shop restore b --only shop --as copy",
+        "backup b --s3-endpoint http://127.0.0.1:1",
+        "backup verify b --s3-endpoint http://127.0.0.1:1",
+        "restore b --s3-endpoint http://127.0.0.1:1",
+    ],
+)
+def test_an_option_that_would_have_no_effect_is_refused(command, tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    assert " apply to " in Kvctl("http://127.0.0.1:1")(*command.split(), exit_code=2).stderr
+    assert not list(tmp_path.iterdir())

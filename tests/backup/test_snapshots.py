@@ -89,13 +89,36 @@ def test_a_resumed_backup_keeps_its_moment_with_ttls_and_leases(bank, after_firs
     kv.put_many({"t": "2", "u": "2"})
     kv.put("i", "2", ttl=1)
     bank.ctl("keyspaces", "set", bank.name, "--suspend")
-    summary = bank.back_up()
+    summary = bank.back_up("--resume")
     assert (summary["kept"], summary["per_shard"], summary["leases"]) == (1, [], 1)
     with bank.restored() as copy:
         assert (copy.get_many(list("itu")), copy.ttl("i")) == ([b"100", b"1", b"1"], None)
         assert 300 < copy.ttl("t") <= 600
         copy.revoke_lease(lease)
         assert copy.get_many(list("atuv")) == [None, b"1", None, None]
+
+
+@pytest.mark.parametrize("keeps_pieces", [False, True], ids=["directory", "as in a bucket"])
+@pytest.mark.parametrize("interruptions", [1, 2])
+def test_a_backup_without_resume_has_every_earlier_write(
+    bank, after_first_piece, monkeypatch, keeps_pieces, interruptions
+):
+    async def interrupt(*_):
+        raise CommandFailed("INTERRUPTED", "stopped")
+
+    if keeps_pieces:
+        monkeypatch.setattr("kvstore.backup.directory.BackupDirectory.discard", lambda *_: None)
+    after_first_piece.append(interrupt)
+    bank.ctl("backup", "b", "--only", bank.name, exit_code=1)
+    bank.kv.put_many(dict.fromkeys(ACCOUNTS, "7"))
+    if interruptions == 2:  # before it has a snapshot of its own
+        with monkeypatch.context() as patch:
+            patch.setattr("kvstore.backup.run.BackupRun.run", interrupt)
+            assert "replacing the backup" in bank.ctl("backup", "b", "--only", bank.name, exit_code=1).stderr
+    summary = bank.back_up(*["--resume"] * (interruptions - 1))
+    assert (summary["kept"], len(list(Path("b").iterdir()))) == (0, 1 + summary["pieces"])
+    with bank.restored() as copy:
+        assert total(copy) == 7 * len(ACCOUNTS)
 
 
 def test_a_keyspace_that_is_deleted_during_a_backup_is_left_out(bank, after_first_piece, monkeypatch):
@@ -129,7 +152,7 @@ def test_a_backup_that_loses_its_snapshot_reads_the_keyspace_again(bank, after_f
         bank.ctl("backup", "b", "--only", bank.name, exit_code=1)
     if loss == "of its token":
         Path("b/snapshots.json").unlink()
-    summary = bank.back_up()
+    summary = bank.back_up("--resume")
     assert (summary["per_shard"], summary["kept"], len(list(Path("b").iterdir()))) == ([], 0, 1 + summary["pieces"])
     with bank.restored() as copy:
         assert copy.get_many(["a", "i"]) == [b"99", b"101"]
@@ -157,7 +180,7 @@ def test_the_busiest_shard_is_read_first(bank, after_first_piece, monkeypatch):
     assert (starts[0], starts[-3:]) == (b"g", [b"d", b"", b"g"])
 
 
-def test_a_backup_that_keeps_losing_its_snapshot_finishes_per_shard(bank, after_first_piece, monkeypatch):
+def test_a_backup_that_keeps_losing_its_snapshot_finishes_and_fails(bank, after_first_piece, monkeypatch):
     monkeypatch.setattr("kvstore.backup.run.RESTARTS", 0)
 
     async def lose(run):
@@ -165,8 +188,14 @@ def test_a_backup_that_keeps_losing_its_snapshot_finishes_per_shard(bank, after_
         bank.transfer("a", "i")
 
     after_first_piece.append(lose)
-    assert "only per shard: COMPACTED" in bank.ctl("backup", "b", "--only", bank.name).stderr
-    assert json.loads(bank.ctl("backup", "verify", "b", "-o", "json").stdout)["per_shard"] == [bank.name]
+    assert "without a snapshot: COMPACTED" in bank.ctl("backup", "b", "--only", bank.name, exit_code=1).stderr
+    verified = bank.ctl("backup", "verify", "b", "-o", "json", exit_code=1)
+    restored = bank.ctl("restore", "b", "--as", "torn", "-o", "json", exit_code=1)
+    for result in (verified, restored):
+        error = json.loads(result.stderr.splitlines()[-1])
+        assert (error["error"], error["per_shard"]) == ("INCOMPLETE", [bank.name])
+    assert (json.loads(verified.stdout)["sound"], json.loads(verified.stdout)["problems"]) == (False, [])
+    assert bank.ctl.json("count", "--keyspace", "torn") == {"count": len(ACCOUNTS)}
 
 
 @pytest.mark.parametrize("fault", ["refused", "lost"])

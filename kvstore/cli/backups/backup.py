@@ -1,6 +1,7 @@
 """`kvctl backup` and `kvctl backup verify`.
 
-Invariant: a backup passes verification only once it is complete; rerunning an interrupted backup resumes it.
+Invariant: a backup passes verification only once it is complete.
+Invariant: exit code 0 means one moment of each keyspace, after the command began unless it has --resume.
 """
 
 import asyncio
@@ -18,12 +19,12 @@ from kvstore.backup.files import open_backup
 from kvstore.backup.manifest import Manifest
 from kvstore.backup.run import BackupRun, Stuck
 from kvstore.backup.store import DirectoryStore, Store, StoreError
-from kvstore.base.ids import DEFAULT_KEYSPACE_NAME
 from kvstore.base.limits import MIB
 from kvstore.base.text import bytes_text, counted, visible
 from kvstore.base.times import format_ms
 from kvstore.cli.backups.storage_options import Storage, storage_options
 from kvstore.cli.backups.write_lock import writing
+from kvstore.cli.given import is_given
 from kvstore.cli.progress import ProgressLine
 from kvstore.cli.reach import reach_all
 from kvstore.cli.render import note, print_json, warn
@@ -33,12 +34,13 @@ from kvstore.remote.backup_scope import BackupScope
 from kvstore.remote.failure import CommandFailed
 from kvstore.remote.reporting import counting
 from kvstore.remote.rest import NotReached, Rest
-from kvstore.restore.source import checked, note_per_shard, note_restoring
+from kvstore.restore.source import checked, not_one_moment, note_per_shard, note_restoring
 from kvstore.system.threads import in_daemon_thread
 
 RATE_MIB = 14.0  # higher rates raise client latency on a small cluster
 SHOWN_MAX = 20  # problems that are printed
-RESUME_HINT = "completed pieces are kept: run the command again to resume"
+RESUME_HINT = "completed pieces are kept: run the command again with --resume"
+REPEAT_HINT = "it can be restored; for one moment, back up to a new location with a higher --rate"
 NICENESS = 10  # checksums and compression must not starve a node on the same machine
 
 
@@ -60,7 +62,8 @@ def backup() -> None:
     """Back up a running cluster to a directory, a tar file or a bucket, or verify a backup.
 
     \b
-    kvctl backup /backups/monday            take a backup; rerun to resume
+    kvctl backup /backups/monday            take a backup
+    kvctl backup /backups/monday --resume   finish an interrupted one
     kvctl backup /backups/monday.tar        write a single file
     kvctl backup s3://backups/monday        write to a bucket
     kvctl backup shop.tar --only shop       back up one keyspace
@@ -80,20 +83,22 @@ def backup() -> None:
 )
 @click.option("--only", multiple=True, metavar="KEYSPACE", help="Back up only this keyspace's data. Repeatable.")
 @click.option("--no-compress", is_flag=True, help="Disable compression.")
+@click.option("--resume", is_flag=True, help="Finish an interrupted backup at PATH, as of the time when it began.")
 @storage_options
 @kvctl_command
 async def take(
-    target: Target, path: str, rate: float, no_compress: bool, only: tuple[str, ...], storage: Storage
+    target: Target, path: str, rate: float, no_compress: bool, resume: bool, only: tuple[str, ...], storage: Storage
 ) -> None:
     """Write a snapshot of each keyspace to PATH: a directory, a file that ends in .tar, or s3://BUCKET/PREFIX.
 
-    PATH must be new, empty, or an interrupted backup, which is then resumed. A .tar file is staged in PATH.part and
-    temporarily needs twice its size. Each keyspace is captured at one moment, or else per shard with a warning.
+    PATH must be new, empty, or an interrupted backup, which is replaced unless --resume is given. A .tar file is
+    staged in PATH.part and temporarily needs twice its size. If a keyspace cannot be captured at one moment, the
+    backup is finished, but the command fails with INCOMPLETE.
 
     A full backup includes hashed credentials and tenant limits, and needs the admin role. With --only, a read grant
     on the whole keyspace is enough.
     """
-    warn_of_ignored_keyspace(target, only)
+    refuse_unused_options(target, path, storage, only, "select keyspaces with --only")
     begun = time.monotonic()
     backend = storage.backend(path)
     if isinstance(backend, DirectoryStore):
@@ -118,13 +123,13 @@ async def take(
                         on_restart=lambda name: note(f"keyspace {name}: its snapshot is lost, so it is read again"),
                         on_wait=lambda reason: note(visible(reason)),
                     )
-                    kept = await _resume(run, cluster, destination)
+                    kept = await _begin(run, cluster, destination, resume=resume)
                     with suppress(AttributeError, OSError):  # Windows, or a system call filter
                         os.nice(NICENESS)
                     per_shard = await run.run()
                 reused = sum(piece.file in kept for pieces in run.pieces.values() for piece in pieces)
                 for name, reason in per_shard.items():
-                    warn(f"keyspace {name} is consistent only per shard: {reason}")
+                    note(f"keyspace {name} was read without a snapshot: {reason}")
                 for name in run.deleted:
                     warn(f"keyspace {name} was deleted during the backup, so its earlier keys are left out")
                 finished = await scope.manifest_of(run.pieces, list(per_shard))
@@ -144,23 +149,29 @@ async def take(
     except OSError as error:
         raise CommandFailed("DISK", f"{error.filename or path}: {error.strerror}") from None
     _print_summary(target, path, finished, kept=reused, seconds=time.monotonic() - begun)
+    if failed := not_one_moment(finished.without_snapshot, REPEAT_HINT):
+        raise failed
 
 
-def warn_of_ignored_keyspace(target: Target, only: tuple[str, ...]) -> None:
-    """--keyspace must not narrow a backup: scripts that set KVCTL_KEYSPACE rely on getting all keyspaces."""
-    if target.keyspace != DEFAULT_KEYSPACE_NAME and not only and not target.json:
-        note("--keyspace does not limit this command, which covers all keyspaces; use --only to select some")
+def refuse_unused_options(target: Target, path: str, storage: Storage, selected: tuple[str, ...], advice: str) -> None:
+    """KVCTL_KEYSPACE is not refused: it is set for other commands, and must not narrow a backup."""
+    if is_given("keyspace") and selected != (target.keyspace,):
+        raise click.UsageError(f"--keyspace does not apply to this command; {advice}")
+    if (storage.s3_endpoint or storage.s3_instance_role) and not path.lower().startswith("s3:"):
+        raise click.UsageError("--s3-endpoint and --s3-instance-role only apply to s3://BUCKET/PREFIX")
 
 
-async def _resume(run: BackupRun, cluster: str, destination: Destination) -> set[str]:
-    """Reuse the pieces of an interrupted run, and return their names."""
-    now_ms = time.time_ns() // 1_000_000
-    kept = await destination.take_over(cluster=cluster, now_ms=now_ms, on_piece=run.adopt, on_dropped=note)
-    if kept:
-        when = format_ms(min(one.header.taken_ms for one in kept))
-        note(f"resuming the backup started at {when}: {counted(len(kept), 'piece')} already complete")
-        note("their keyspaces may lack later writes; for a backup of the present, use a new location")
-    return {one.file for one in kept}
+async def _begin(run: BackupRun, cluster: str, destination: Destination, *, resume: bool) -> set[str]:
+    """Reuse or discard the pieces of an interrupted run. Returns the names of those that are reused."""
+    now_ms, on_piece = time.time_ns() // 1_000_000, run.adopt if resume else lambda _: None
+    earlier = await destination.take_over(cluster=cluster, now_ms=now_ms, on_piece=on_piece, on_dropped=note)
+    if earlier:
+        when, pieces = format_ms(min(one.header.taken_ms for one in earlier)), counted(len(earlier), "piece")
+        note(f"{'resuming' if resume else 'replacing'} the backup started at {when}: {pieces} already complete")
+    if resume:
+        return {one.file for one in earlier}
+    await run.start_over(earlier)
+    return set()
 
 
 async def _bytes_of(rest: Rest) -> int | None:
@@ -216,15 +227,19 @@ async def verify_command(target: Target, path: str, storage: Storage) -> None:
     PATH is a backup directory, a .tar file or s3://BUCKET/PREFIX. No cluster is needed. Exits with 0 if the backup is
     valid; otherwise prints the problems and exits with 1.
     """
+    refuse_unused_options(target, path, storage, (), "it checks the whole backup")
     found, problems = checked(open_location(path, storage), ProgressLine)
+    torn = not_one_moment(found.without_snapshot if found else [], REPEAT_HINT)
     if target.json:
-        print_json({"path": path, "sound": not problems, "problems": problems, **_summary(found)})
+        print_json({"path": path, "sound": not problems and not torn, "problems": problems, **_summary(found)})
     else:
         for problem in problems[:SHOWN_MAX]:
             click.echo(problem)
     if problems:
         count = "1 problem" if len(problems) == 1 else f"{len(problems)} problems"
         raise CommandFailed("DAMAGED", f"{path} is not a valid backup ({count}): {problems[0]}")
+    if torn:
+        raise torn
     assert found is not None
     if not target.json:
         pieces = counted(len(found.pieces), "piece")

@@ -16,7 +16,7 @@ from kvstore.backup.store import StoreError
 from kvstore.base.policy_document import check_name
 from kvstore.base.text import counted
 from kvstore.base.times import to_ms
-from kvstore.cli.backups.backup import note_policy, open_location, policy_counts, warn_of_ignored_keyspace
+from kvstore.cli.backups.backup import note_policy, open_location, policy_counts, refuse_unused_options
 from kvstore.cli.backups.storage_options import Storage, history_option, storage_options
 from kvstore.cli.durations import parse_time
 from kvstore.cli.progress import ProgressLine
@@ -82,7 +82,8 @@ async def restore(
         except ValueError as error:
             raise click.BadParameter(str(error), param_hint="--as") from None
     _refuse_etcd_snapshot(path)
-    warn_of_ignored_keyspace(target, only)
+    advice = "select keyspaces with --only, and rename one with --as"
+    refuse_unused_options(target, path, storage, (new_name,) if new_name else only, advice)
     begun = time.monotonic()
     selection = Selection(only, new_name, credentials=not no_credentials, limits=not no_limits, settings=with_settings)
     with ExitStack() as stack:
