@@ -111,7 +111,7 @@ class FailingClient:
         self._trap = trap
         self.taken = 0
 
-    async def put_many(self, pairs: list[tuple[bytes, bytes]]) -> list[int | KVError]:
+    async def put_many(self, pairs: list[tuple[bytes, bytes]], *, return_exceptions) -> list[int | KVError]:
         results: list[int | KVError] = [1] * len(pairs)
         for place, (key, _) in enumerate(pairs):
             if key == self._trap:
@@ -141,7 +141,7 @@ class BusyClient:
         self._errors = errors
         self.asked: list[int] = []
 
-    async def put_many(self, pairs: list[tuple[bytes, bytes]]) -> list[int | KVError]:
+    async def put_many(self, pairs: list[tuple[bytes, bytes]], *, return_exceptions) -> list[int | KVError]:
         self.asked.append(len(pairs))
         taken = (len(pairs) + 1) // 2
         refused = [self._errors[place % len(self._errors)] for place in range(len(pairs) - taken)]
@@ -172,7 +172,7 @@ class LimitedClient:
         await asyncio.sleep(0)
         self.now = max(self.now, until)
 
-    async def put_many(self, pairs):
+    async def put_many(self, pairs, *, return_exceptions):
         if not self._batches:
             return [Overloaded("stalled", retry_after_ms=1_000)] * len(pairs)
         if self.now < self._free_at:
@@ -233,9 +233,9 @@ async def test_answers_are_taken_while_a_pipe_is_quiet() -> None:
     pipe = QuietPipe(b"".join(encode_line(b"%d" % number, b"") for number in range(3_000)))
 
     class SlowClient(FailingClient):
-        async def put_many(self, pairs: list[tuple[bytes, bytes]]) -> list[int | KVError]:
+        async def put_many(self, pairs: list[tuple[bytes, bytes]], *, return_exceptions) -> list[int | KVError]:
             await asyncio.sleep(0.01)
-            results = await super().put_many(pairs)
+            results = await super().put_many(pairs, return_exceptions=return_exceptions)
             if self.taken == 3_000:
                 pipe.goes_on.set()
             return results
@@ -300,7 +300,7 @@ class ReorderingClient:
         self.rng = rng
         self.stored = {}
 
-    async def put_many(self, pairs, ttl=0):
+    async def put_many(self, pairs, ttl=0, *, return_exceptions):
         return await asyncio.gather(*(self.put(key, value, ttl) for key, value in pairs))
 
     async def put(self, key, value, ttl):
