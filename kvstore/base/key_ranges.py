@@ -9,6 +9,14 @@ def prefix_end(prefix: bytes) -> bytes:
     return stem and stem[:-1] + bytes((stem[-1] + 1,))
 
 
+def enclosing_prefix(start: bytes, end: bytes) -> bytes:
+    """The longest prefix of `start` whose keys include all of [start, end)."""
+    prefix = start
+    while (limit := prefix_end(prefix)) and not b"" < end <= limit:
+        prefix = prefix[:-1]
+    return prefix
+
+
 def key_after(key: bytes, key_bytes_max: int = LONG_KEY_BYTES_MAX) -> bytes:
     """The end of the range that contains only this key. It is no longer than the longest key."""
     return key + b"\x00" if len(key) < key_bytes_max else prefix_end(key)

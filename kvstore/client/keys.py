@@ -1,7 +1,7 @@
 """Converts key, value and range arguments to bytes. Strings are encoded as UTF-8."""
 
-import warnings
 from collections.abc import Iterable, Iterator, Mapping, Set
+from types import EllipsisType
 
 from kvstore.base.errors import Invalid, TooLarge
 from kvstore.base.key_ranges import prefix_end
@@ -10,6 +10,8 @@ from kvstore.operations import check_key
 
 Key = bytes | str
 Value = bytes | str
+Bound = Key | EllipsisType | None
+"""A bound of a delete. None is an open bound, and `...` one that was not given, as in `delete_range("a")`."""
 Pairs = Mapping[str, Value] | Mapping[bytes, Value] | Mapping[Key, Value] | Iterable[tuple[Key, Value]]
 """The argument of put_many. Mapping is invariant in its key type, hence three variants."""
 
@@ -53,19 +55,19 @@ def pairs_of(items: Pairs) -> Iterator[tuple[bytes, bytes]]:
         yield to_bytes(key), to_bytes(value)
 
 
-def range_to_delete(prefix: Key | None, start: Key | None, end: Key | None, *, everything: bool) -> tuple[bytes, bytes]:
-    """The range named by the arguments of `delete_range`. A warning points at that method's caller."""
+def range_to_delete(prefix: Key | None, start: Bound, end: Bound, *, everything: bool) -> tuple[bytes, bytes]:
+    """The range named by the arguments of `delete_range`. Only `everything` names every key."""
     if not isinstance(everything, bool):  # the string "false" is true
         raise TypeError(f"all must be True or False, not {everything!r}")
-    if everything:
-        if (prefix, start, end) != (None, None, None):
-            raise Invalid("all=True cannot be combined with prefix, start or end")
-    elif prefix is None and (start is None or end is None):
-        raise Invalid('a delete-range needs prefix=, or start and end (b"" = no bound), or all=True')
-    bounds = range_of(prefix, start, end)
-    if prefix is not None and not prefix:
-        warnings.warn("an empty prefix deletes every key; if that is intended, use all=True", stacklevel=3)
-    return bounds
+    first, last = None if start is ... else start, None if end is ... else end
+    named = [to_bytes(one) for one in (prefix, first, last) if one is not None]
+    if everything and named:
+        raise Invalid("all=True cannot be combined with prefix, start or end")
+    if not all(named):
+        raise Invalid("a prefix or bound of a delete is empty: None is an open bound, and all=True deletes every key")
+    if not everything and prefix is None and (not named or ... in (start, end)):
+        raise Invalid("a delete-range needs prefix=, or start and end (one may be None), or all=True")
+    return range_of(prefix, first, last)
 
 
 def prefix_range(prefix: bytes) -> tuple[bytes, bytes]:

@@ -34,7 +34,7 @@ from kvstore.client.features.history import HistoryReader
 from kvstore.client.features.ranges import PageOptions
 from kvstore.client.fence import Fence
 from kvstore.client.forks import process_key
-from kvstore.client.keys import Key, Pairs, Value, keys_of, pairs_of, range_of, range_to_delete
+from kvstore.client.keys import Bound, Key, Pairs, Value, keys_of, pairs_of, range_of
 from kvstore.client.lease import SyncLease
 from kvstore.client.lease_calls import LeaseInfo
 from kvstore.client.past import HistoryOptions, PastItem, PastScan, RangeHistoryReader
@@ -517,15 +517,14 @@ class SyncClient:
 
     def delete_range(
         self,
-        start: Key | None = None,
-        end: Key | None = None,
+        start: Bound = ...,
+        end: Bound = ...,
         *,
         prefix: Key | None = None,
         all: bool = False,
         timeout: float | None = None,
     ) -> int:
-        first, last = range_to_delete(prefix, start, end, everything=all)
-        return self._wait(self._client.delete_range(first, last, timeout=timeout))
+        return self._wait(self._client.delete_range(start, end, prefix=prefix, all=all, timeout=timeout))
 
     def snapshot(
         self,

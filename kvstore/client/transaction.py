@@ -13,7 +13,7 @@ from kvstore.client.blocking.loop_thread import LoopThread
 from kvstore.client.features.conditional import make_put
 from kvstore.client.features.folders import ChildOptions, plan
 from kvstore.client.features.workspace import ChildCursor, Cursor, Workspace, check_read_count
-from kvstore.client.keys import Key, Value, checked_key, keys_of, range_of, range_to_delete, to_bytes
+from kvstore.client.keys import Bound, Key, Value, checked_key, keys_of, range_of, range_to_delete, to_bytes
 from kvstore.client.quantities import LeaseRef
 from kvstore.client.transact import TransactCall
 from kvstore.operations import Delete, Found, Item, Page, Scan
@@ -46,7 +46,7 @@ class _Attempt:
         self._active().write(Delete(0, checked_key(key)))
 
     def delete_range(
-        self, start: Key | None = None, end: Key | None = None, *, prefix: Key | None = None, all: bool = False
+        self, start: Bound = ..., end: Bound = ..., *, prefix: Key | None = None, all: bool = False
     ) -> None:
         """Delete a range, named as in `Client.delete_range`. The commit raises TooLarge if it has over 1,000 keys."""
         self._active().delete_range(*range_to_delete(prefix, start, end, everything=all))

@@ -50,7 +50,8 @@ def test_the_meaning_of_a_document():
         ("then", {"op": "put", "key": "a", "value": "", "lease": None}, "null"),
         ("then", {"op": "put", "key": "a", "value": "", "lease": 0}, "lease"),
         ("then", {"op": "put", "key": "a", "value": "", "lease": 1, "ttl": 1}, "ttl cannot"),
-        ("then", {"op": "delete_range", "prefix": ""}, "either a range"),
+        ("then", {"op": "delete_range", "prefix": ""}, "prefix is empty"),
+        ("then", {"op": "delete_range"}, "either a range"),
         ("then", {"op": "delete_range", "prefix": "a", "limit": 1}, "limit cannot"),
     ],
 )

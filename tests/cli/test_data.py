@@ -224,12 +224,13 @@ def test_an_unknown_outcome_is_exit_code_5(monkeypatch: pytest.MonkeyPatch) -> N
     ctl.error("put", "a", "1", exit_code=1)
 
 
-def test_deleting_everything_warns_unless_all_is_given(ctl: Kvctl) -> None:
-    for selection in (["--all"], ["--prefix", ""], ["--start", ""]):
-        ctl("put", "a", "1")
-        result = ctl("delete-range", *selection, "--yes")
-        assert result.stdout == "deleted 1 key\n"
-        assert ("use --all" in result.stderr) == (selection != ["--all"])
+def test_only_all_deletes_every_key(ctl: Kvctl) -> None:
+    for key in "abc":
+        ctl("put", key, "1")
+    for selection in (["--prefix", ""], ["--start", ""], ["--start", "a", "--end", ""], ["--start", "", "--end", "z"]):
+        assert "is empty" in ctl("delete-range", *selection, "--yes", exit_code=2).stderr
+    for selection in (["--end", "b"], ["--start", "c"], ["--all"]):
+        assert ctl("delete-range", *selection, "--yes").stdout == "deleted 1 key\n"
     ctl("delete-range", "--all", "--prefix", "a", "--yes", exit_code=2)
     assert "of the keyspace default?" in ctl("delete-range", "--all", stdin=b"n\n", exit_code=1).stderr
 

@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 from yarl import URL
 
-from kvstore.client import Client, Invalid, InvalidEndpoint, SyncClient
+from kvstore.client import Client, DeleteRange, Invalid, InvalidEndpoint, SyncClient
 from kvstore.client.connection import parse_address
 from tests.client.fake_cluster import Cluster
 from tests.client.hosting import served_in_a_thread
@@ -77,10 +77,27 @@ def test_deleting_everything(call: Call) -> None:
         with pytest.raises(TypeError):
             call("delete_range", **options)
     assert call("delete_range", all=True) == 1
-    call("put", "a", "1")
-    with pytest.warns(UserWarning, match="all=True") as caught:
-        assert call("delete_range", prefix="") == 1
-    assert [warning.filename for warning in caught] == [__file__]
+
+
+def test_an_empty_prefix_or_bound_deletes_nothing(call: Call) -> None:
+    call("put_many", dict.fromkeys("abc", "1"))
+    for options in (
+        {"prefix": ""},
+        *({"start": start, "end": end} for start, end in (("", ""), ("", "b"), ("b", b""), ("", None), (None, None))),
+        {"start": "b"},
+        {"end": "b"},
+    ):
+        with pytest.raises(Invalid):
+            call("delete_range", **options)
+        with pytest.raises(Invalid):
+            call("transact", lambda txn, options=options: txn.delete_range(**options))
+    for bounds in ((b"", b""), (b"b", b""), (b"", b"b")):
+        with pytest.raises(Invalid, match="empty"):
+            call("txn", [], [DeleteRange(0, *bounds)])
+        with pytest.raises(Invalid, match="empty"):
+            call("txn", [], [], [DeleteRange(0, *bounds)])
+    assert [call("delete_range", None, "b"), call("delete_range", "c", None)] == [1, 1]
+    assert call("get_many", list("abc")) == [None, b"1", None]
 
 
 @pytest.mark.parametrize(

@@ -178,7 +178,7 @@ async def test_a_full_node_deletes_its_way_out_and_returns_the_space(tmp_path: P
             await until(flushed, seconds=60)
             disk.fill_up(leave_bytes=800 * MIB)
             await _reports_full(cluster, "n1", True)
-            assert await kv.delete_range(start=b"key-005", end=b"") == 145
+            assert await kv.delete_range(start=b"key-005", end=None) == 145
             await until(recovered, seconds=120)
             await kv.put(b"after", b"1")
             assert await kv.get(b"key-004") == bytes(MIB)

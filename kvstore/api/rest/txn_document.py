@@ -6,7 +6,7 @@ Invariant: a field that is unknown or out of place is refused, so a mistake neve
            refuses null too; in a batch, null means omitted.
 """
 
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from functools import partial
 from typing import Any, Literal, get_args
 
@@ -159,6 +159,15 @@ def _range(fields: _Fields) -> tuple[bytes, bytes]:
     return fields.pop("start", b""), fields.pop("end", b"")
 
 
+def check_named_range(given: Mapping[str, object], *, everything: bool) -> None:
+    """Raises Invalid unless the fields or query parameters of a delete name either a range or every key."""
+    named = [name for name in _BOUNDS if name in given]
+    if bool(named) == everything:
+        raise Invalid("specify either a range (prefix, start or end), or set all to true to delete every key")
+    if empty := [name for name in named if not given[name]]:
+        raise Invalid(f"{empty[0]} is empty: omit a bound to leave it open, or set all to true to delete every key")
+
+
 def _listed_key(fields: _Fields) -> tuple[bytes, int]:
     return _key(fields), _take(fields, "mod_revision")
 
@@ -198,10 +207,8 @@ def _operation(fields: _Fields) -> ops.TxnOperation:
             scan.limit = fields.pop("limit", scan.limit)
             return scan
         case "delete_range":
-            start, end = _range(fields)
-            if bool(start or end) == fields.pop("all", False):
-                raise Invalid('specify either a range (prefix, start or end) or "all": true to delete every key')
-            return ops.DeleteRange(0, start, end)
+            check_named_range(fields, everything=fields.pop("all", False))
+            return ops.DeleteRange(0, *_range(fields))
         case other:
             raise Invalid(f"unknown op {other[:16]!r}: expected put, delete, get, scan or delete_range")
 

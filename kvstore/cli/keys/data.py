@@ -20,7 +20,7 @@ from kvstore.base.text import counted
 from kvstore.cli.confirm import confirm
 from kvstore.cli.durations import parse_time, parse_ttl
 from kvstore.cli.records import AS_BASE64, field, print_value, readable, record, shortened, typed
-from kvstore.cli.render import columns, note, print_json, print_table, warn
+from kvstore.cli.render import columns, note, print_json, print_table
 from kvstore.cli.target import Target, kvctl_command, stop, target_of
 from kvstore.operations import Found, Item, Mismatch
 from kvstore.remote import failure
@@ -379,19 +379,13 @@ async def delete_range(
     if all_keys == any(bound is not None for bound in (prefix, start, end)):
         raise click.UsageError("name a range: either --prefix, or --start and --end, or --all")
     check_range(prefix=prefix, start=start, end=end)
-    unbounded = not (prefix or start or end)
-    if unbounded and not all_keys:
-        warn(f"an empty {'range bound' if prefix is None else 'prefix'} selects every key; use --all for that")
+    if b"" in (prefix, start, end):
+        raise click.UsageError("a prefix or bound is empty: omit it for an open bound, or use --all for every key")
     if not yes:
-        which = f"of the keyspace {target.keyspace}" if unbounded else _which(prefix, start, end)
+        which = f"of the keyspace {target.keyspace}" if all_keys else _which(prefix, start, end)
         await confirm(f"Delete all keys {which}?")
     async with target.client() as client:
-        if unbounded:
-            deleted = await client.delete_range(all=True)
-        elif prefix:
-            deleted = await client.delete_range(prefix=prefix)
-        else:
-            deleted = await client.delete_range(start or b"", end or b"")
+        deleted = await client.delete_range(start, end, prefix=prefix, all=all_keys)
     if target.json:
         print_json({"deleted": deleted})
     else:

@@ -43,9 +43,7 @@ async def txn(target: Target, file: BinaryIO, fence: Fence | None) -> None:
         raise click.UsageError("name a FILE, or pipe the transaction to standard input")
     wanted = fenced(parse_txn(file.read(REQUEST_BYTES_MAX + 1)), fence)
     async with target.client() as client:
-        done = unfenced(
-            await client.txn(wanted.conditions, wanted.then, wanted.otherwise, results=wanted.results), fence
-        )
+        done = unfenced(await client._send_txn(wanted), fence)  # the document has its own way to name open ranges
     if target.json:
         print_json(finish(done_document(done)))
     elif wanted.results:
