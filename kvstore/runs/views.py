@@ -5,6 +5,7 @@ Times are real times in Unix seconds, and payloads are decoded.
 
 import base64
 import math
+import re
 from collections.abc import Callable
 from datetime import datetime
 from typing import Any, Literal
@@ -18,6 +19,7 @@ from kvstore.runs.records import FINISHED, Emitted, Failure, Run, Status
 JSON_DEPTH_MAX = 100
 UNREADABLE = "<unreadable>"
 ENCODED = "<encoded>"  # by a codec
+_JSON_NUMBER = re.compile(r"-?(0|[1-9][0-9]*)(\.[0-9]+)?([eE][+-]?[0-9]+)?")  # any writer of the key can store a note
 
 
 class RunInfo(msgspec.Struct, kw_only=True):
@@ -168,13 +170,18 @@ def event_of(position: int, event: Emitted, decode: Callable[[bytes], Any]) -> S
     )
 
 
-def value_of(payload: bytes | None) -> Any:
+def value_of(payload: bytes | None, *, digits: bool = False) -> Any:
+    """With `digits`, a number that a float would round is its JSON text, which only a JSON encoder can write."""
     if payload is not None and payload.startswith(envelope.SEALED):
         return ENCODED
     try:
-        return None if payload is None else envelope.load(payload)
+        return None if payload is None else envelope.decode(*envelope.unpack(payload), _as_sent if digits else None)
     except msgspec.DecodeError, ValueError, TypeError, OverflowError, RecursionError:
         return UNREADABLE
+
+
+def _as_sent(value: Any, note: envelope.Note) -> Any:
+    return msgspec.Raw(note.digits) if _JSON_NUMBER.fullmatch(note.digits) else value
 
 
 def to_json(value: Any, depth: int = 0) -> Any:
@@ -182,7 +189,7 @@ def to_json(value: Any, depth: int = 0) -> Any:
     if depth > JSON_DEPTH_MAX:
         return "<nested too deeply>"
     match value:
-        case None | int() | str():
+        case None | int() | str() | msgspec.Raw():
             return value
         case float():
             return value if math.isfinite(value) else str(value)
