@@ -19,6 +19,7 @@ COUNTED_FILES_FACTOR = 10  # or to this many times the node's files
 LOW_FRACTION = 0.15
 LOW_FLOOR_FACTOR = 1.5
 OVERDRAFT_FLOOR_FACTOR = 0.25  # below one half, which free pages may make up when the disk becomes full
+UNFLUSHED_COPIES = 2  # such a write may have to reach both the log's file and the state file
 
 
 def for_disk(size: int, disk_bytes: int) -> int:
@@ -34,13 +35,15 @@ def counted_bytes(disk_bytes: int, own_bytes: int = 0) -> int:
     return min(disk_bytes, max(COUNTED_BYTES, COUNTED_FILES_FACTOR * own_bytes))
 
 
-class DiskSpace(msgspec.Struct, frozen=True):
+class DiskSpace(msgspec.Struct):
     """A node's latest look at its disk. All are 0 before the first."""
 
     free_bytes: int = 0
     size_bytes: int = 0
     floor_bytes: int = 0
     counted_bytes: int = 0
+    unflushed_bytes: int = 0  # of the writes that the node has admitted, but whose space it has yet to take
+    lent_bytes: int = 0  # admitted on the overdraft since this look
 
     @property
     def low_bytes(self) -> int:
@@ -48,9 +51,10 @@ class DiskSpace(msgspec.Struct, frozen=True):
         return int(max(LOW_FRACTION * self.counted_bytes, LOW_FLOOR_FACTOR * self.floor_bytes))
 
     @property
-    def has_overdraft(self) -> bool:
-        """Whether consumers may go on below the floor."""
-        return self.free_bytes > OVERDRAFT_FLOOR_FACTOR * self.floor_bytes
+    def overdraft_bytes(self) -> int:
+        """How much begun work may still use below the floor; see replica/disk_limit.py."""
+        left = min(self.free_bytes - UNFLUSHED_COPIES * self.unflushed_bytes, self.floor_bytes)
+        return max(0, left - int(OVERDRAFT_FLOOR_FACTOR * self.floor_bytes))
 
     @property
     def shortage(self) -> str:
@@ -63,4 +67,5 @@ class DiskSpace(msgspec.Struct, frozen=True):
             "size_bytes": self.size_bytes,
             "floor_bytes": self.floor_bytes,
             "low_bytes": self.low_bytes,
+            "overdraft_bytes": self.overdraft_bytes,
         }

@@ -5,15 +5,19 @@ keys are those of recipes/partition.py, recipes/lock.py and runs/keys.py.
 
 Invariant: a new message or run passes only together with a write of someone who holds a claim.
 Invariant: nothing here is trusted. Any caller can imitate these writes, so what they add has a bound:
-           admin/overdraft.py for a quota, and `DiskSpace.has_overdraft` for a disk.
+           admin/overdraft.py for a quota, and replica/disk_limit.py for a disk.
 """
 
 import re
 from typing import Literal, get_args
 
-from kvstore.operations.keys import Compare, Put, Txn
+from msgspec.structs import replace
+
+from kvstore.base.limits import TXN_OPERATIONS_MAX
+from kvstore.operations.keys import Batch, Compare, Condition, Get, Put, Scan, Txn
 from kvstore.operations.leases import GrantLease
-from kvstore.operations.traits import Operation, adds_data
+from kvstore.operations.traits import Operation, adds_data, first_key
+from kvstore.operations.two_phase import Prepare
 
 Work = Literal["signals", "runs", "coordination", "messages", "leases"]
 WORK: tuple[Work, ...] = get_args(Work)
@@ -45,17 +49,48 @@ def work_of(operation: object) -> Work | None:
     if type(operation) is not Txn:
         return None
     for one in operation.conditions:
-        if type(one) is Compare and one.operator == "==" and one.operand and (work := _look_up(_CLAIMS, one.key)):
+        if work := _claim_of(one):
             return work  # whatever else it writes: an acknowledgement or a step commits together with its effects
     kinds = {_look_up(_STORED, put.key) for put in puts_of(operation)}
     return None if None in kinds else next((work for work in WORK if work in kinds), None)
 
 
-def needs_free_disk(operation: Operation) -> bool:
-    """Of all begun work, only moving a queue's messages leads to deletes. Finishing a run frees nothing."""
+def may_overdraw_disk(operation: Operation) -> bool:
+    """Whether a write that adds data is part of the way out: it moves messages, or controls runs, workers or locks.
+
+    A claim lets nothing else pass, and no run can be claimed: what steps and handlers store frees nothing.
+    """
+    txn = operation.txn if type(operation) is Prepare else operation
+    if type(txn) is Txn:
+        return all(_look_up(_STORED, put.key) in ("messages", "coordination") for put in puts_of(txn))
+    return type(operation) is GrantLease
+
+
+def probe_for(operation: Operation) -> Txn:
+    """A transaction that changes nothing, but is refused wherever this write of keys is.
+
+    It has the same keys and claims, and so the same shards and kind of work. The size of a write does not matter.
+    """
+    claims: list[Condition] = []
     if type(operation) is Txn:
-        return any(_look_up(_STORED, put.key) != "messages" for put in puts_of(operation))
-    return adds_data(operation)
+        claims = [one for one in operation.conditions if _claim_of(one)][:1]
+        puts = [replace(put, value=b"") for put in puts_of(operation)[:TXN_OPERATIONS_MAX]]
+    elif type(operation) is Batch:
+        puts = [Put(0, one.key, b"") for one in operation.operations if adds_data(one)]
+    else:
+        puts = []
+    puts = puts or [Put(0, first_key(operation) or b"\0", b"")]
+    return Txn(0, [Compare(puts[0].key, "version", "<", 0), *claims], [*puts])
+
+
+def only_otherwise(txn: Txn) -> Txn | None:
+    """The transaction without `then`, if it only reads once a condition has failed. That outcome needs no room.
+
+    This is how a repeated start, signal or enqueue finds its first outcome in a full store.
+    """
+    if txn.conditions and txn.otherwise and all(type(one) in (Get, Scan) for one in txn.otherwise):
+        return Txn(txn.seq, txn.conditions, [], txn.otherwise, results=txn.results)
+    return None
 
 
 def puts_of(txn: Txn) -> list[Put]:
@@ -64,3 +99,9 @@ def puts_of(txn: Txn) -> list[Put]:
 
 def _look_up(table: list[tuple[re.Pattern[bytes], Work | None]], key: bytes) -> Work | None:
     return next((work for pattern, work in table if pattern.match(key)), None)
+
+
+def _claim_of(condition: object) -> Work | None:
+    if type(condition) is Compare and condition.operator == "==" and condition.operand:
+        return _look_up(_CLAIMS, condition.key)
+    return None

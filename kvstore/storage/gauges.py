@@ -27,4 +27,10 @@ def add_storage_gauges(
 
 
 def _by_kind(space: DiskSpace) -> dict[str, float]:
-    return {"free": space.free_bytes, "size": space.size_bytes, "floor": space.floor_bytes, "low": space.low_bytes}
+    return {
+        "free": space.free_bytes,
+        "size": space.size_bytes,
+        "floor": space.floor_bytes,
+        "low": space.low_bytes,
+        "overdraft": space.overdraft_bytes,
+    }

@@ -14,6 +14,7 @@ class DiskRoom(TypedDict):
     size_bytes: int
     floor_bytes: int  # with less free, the node refuses writes
     low_bytes: int  # with less free, the disk is nearly full
+    overdraft_bytes: NotRequired[int]  # what consumers, locks and the control of runs may still use below the floor
 
 
 class Pulse(TypedDict, total=False):

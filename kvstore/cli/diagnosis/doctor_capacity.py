@@ -43,7 +43,13 @@ def _space_text(row: documents.NodeRow) -> str:
     if not size:
         return f"its free space was not reported; run df on {row['name']}"
     floor = f"{bytes_text(space['floor_bytes'])} (--min-free-bytes)" if (space := row["space"]) else "--min-free-bytes"
-    return f"{bytes_text(size - row['used_bytes'])} of {bytes_text(size)} free; the node rejects writes below {floor}"
+    text = f"{bytes_text(size - row['used_bytes'])} of {bytes_text(size)} free; the node rejects writes below {floor}"
+    if not row["disk_full"] or not space or (overdraft := space.get("overdraft_bytes")) is None:
+        return text
+    spared = "consumers, locks and the control of runs"
+    if overdraft:
+        return f"{text}; {spared} may use another {bytes_text(overdraft)}"
+    return f"{text}; its overdraft is used up, so {spared} wait too"
 
 
 def slow_nodes(evidence: Evidence) -> Iterator[Finding]:
