@@ -20,18 +20,19 @@ from kvstore.backup.fetch import Advance
 from kvstore.backup.store import EncryptedStore, Store, StoreError
 from kvstore.base.clock import SystemClock
 from kvstore.base.errors import Forbidden, KVError, NotFound
+from kvstore.base.ids import DEFAULT_KEYSPACE_NAME
 from kvstore.base.limits import MIB
 from kvstore.base.tasks import Tasks
 from kvstore.base.text import counted
 from kvstore.base.times import format_ms
 from kvstore.cli.backups.archive_log import log_lines, logger
 from kvstore.cli.backups.archive_prune import Retention, parse_retention
-from kvstore.cli.backups.backup import RATE_MIB, warn_of_ignored_keyspace
+from kvstore.cli.backups.backup import RATE_MIB
 from kvstore.cli.backups.storage_options import Storage, storage_options
 from kvstore.cli.backups.write_lock import writing
 from kvstore.cli.durations import parse_ttl
 from kvstore.cli.progress import ProgressLine
-from kvstore.cli.render import print_json, warn
+from kvstore.cli.render import note, print_json, warn
 from kvstore.cli.target import NumberRange, Target, kvctl_command
 from kvstore.remote import failure
 from kvstore.remote.archive_reports import register, report_ages
@@ -111,7 +112,8 @@ async def follow(
     recovered or restored from, which is continued unless it was written to since. An earlier follower of this cluster
     stops. This needs the admin role; with --only, a read grant on the whole keyspace is enough.
     """
-    warn_of_ignored_keyspace(target, only)
+    if target.keyspace != DEFAULT_KEYSPACE_NAME and not only and not target.json:
+        note("--keyspace does not limit this command, which covers all keyspaces; use --only to select some")
     with log_lines():
         options = replace(options_of(interval, retain, rate), only=tuple(dict.fromkeys(only)), adopt=adopt)
         stop = stop_signals()
