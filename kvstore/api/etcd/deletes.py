@@ -38,7 +38,7 @@ async def write(batcher: Batcher, reader: RangeReader, call: Call, txn: NestedTx
     except RpcError as error:
         overlapping = _overlapping(txn)
         removes = [one for one in ranges_deleted(txn) if one.previous and id(one) not in overlapping]
-        if error.message != errors.TOO_LARGE.message or not removes:
+        if error.kind is not errors.TOO_LARGE or not removes:
             raise
     async with reader.budget(call, serializable=False) as budget:
         listings = {id(one): await _list(reader, call, one, 0, budget) for one in removes}

@@ -58,7 +58,7 @@ async def _proclaim(batcher: Batcher, call: Call, request: Message) -> Message:
         if not done.succeeded:
             raise NOT_LEADER()
     except RpcError as error:
-        unused = not ticket.lease and error.message != errors.TIMED_OUT.message  # or else the key may depend on it
+        unused = not ticket.lease and error.kind is not errors.TIMED_OUT  # or else the key may depend on it
         if unused and not await undo(batcher, call, RevokeLease(0, lease)):
             raise errors.TIMED_OUT() from error
         raise

@@ -19,7 +19,7 @@ class EtcdError(NamedTuple):
     message: str
 
     def __call__(self) -> RpcError:
-        return RpcError(self.status, self.message)
+        return RpcError(self.status, self.message, self)
 
 
 EMPTY_KEY = EtcdError(Status.INVALID_ARGUMENT, "etcdserver: key is not provided")

@@ -68,7 +68,7 @@ async def _hash_at(call: Call, revision: int) -> tuple[Described, int]:
         try:
             return state, await _checksum(call, revision or state.revision)
         except RpcError as error:
-            if revision or error.message != errors.COMPACTED.message:
+            if revision or error.kind is not errors.COMPACTED:
                 raise
     raise errors.TIMED_OUT()
 

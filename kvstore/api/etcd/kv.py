@@ -149,7 +149,7 @@ class _KvService:
             try:
                 done = await self._batcher.read(call, txn, serializable=serializable)
             except RpcError as error:
-                if error.message != errors.TOO_LARGE.message:
+                if error.kind is not errors.TOO_LARGE:
                     raise
             else:
                 return await self._txn_response(call, request, txn, done, serializable=serializable)
@@ -162,7 +162,7 @@ class _KvService:
                 done = await read_only_txn.choose(self._batcher, call, txn, serializable=serializable)
                 return await self._txn_response(call, request, txn, done, serializable=serializable)
             except RpcError as error:
-                if error.message != errors.COMPACTED.message:
+                if error.kind is not errors.COMPACTED:
                     raise
         names_revision = any(isinstance(step, Range) and step.revision for step in steps_of(txn))
         raise errors.COMPACTED() if names_revision else errors.TIMED_OUT()

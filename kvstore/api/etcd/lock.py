@@ -222,10 +222,9 @@ def _ticket(joined: NestedDone, key: bytes, lease: int) -> Ticket:
 
 
 def _is_temporary(call: Call, error: RpcError) -> bool:
-    temporary = [errors.COMPACTED, errors.TOO_MANY_REQUESTS]
-    if not call.require_leader or call.has_leader():
-        temporary += [errors.NO_LEADER, errors.TIMED_OUT]
-    return (error.status, error.message) in temporary
+    if error.status == Status.UNAVAILABLE:
+        return error.kind is not errors.STOPPED and (not call.require_leader or call.has_leader())
+    return error.kind in (errors.COMPACTED, errors.TOO_MANY_REQUESTS)
 
 
 async def pause_or_raise(call: Call, error: RpcError | KVError) -> None:
@@ -244,7 +243,7 @@ def unary(
         try:
             return await handler(batcher, call, request)
         except RpcError as error:
-            if (error.status, error.message) in (errors.LEASE_NOT_FOUND, errors.EMPTY_KEY):
+            if error.kind in (errors.LEASE_NOT_FOUND, errors.EMPTY_KEY):
                 raise RpcError(Status.UNKNOWN, error.message) from None
             raise
 

@@ -245,7 +245,7 @@ async def further_part(batcher: Batcher, call: Call, operation: Range, slices: S
         try:
             part = await batcher.read_nearby(call, operation, serializable=serializable)
         except RpcError as error:
-            if error.message != errors.TOO_MANY_REQUESTS.message or loop.time() + RETRY_SECONDS >= deadline:
+            if error.kind is not errors.TOO_MANY_REQUESTS or loop.time() + RETRY_SECONDS >= deadline:
                 raise
             await asyncio.sleep(RETRY_SECONDS)
         else:

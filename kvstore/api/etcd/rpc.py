@@ -36,8 +36,11 @@ class Status(IntEnum):
 
 
 class RpcError(Exception):
-    def __init__(self, status: Status, message: str) -> None:
+    """`kind` is the constant of errors.py that made it, if any. Code decides by that or the status, not the message."""
+
+    def __init__(self, status: Status, message: str, kind: object = None) -> None:
         super().__init__(message)
+        self.kind = kind
         self.status = status
         self.message = message
 

@@ -32,7 +32,7 @@ from kvstore.base.position import UNLISTED
 from kvstore.base.tasks import Tasks
 from kvstore.operations import ChangePage, ReadChanges, ReadOperation
 from kvstore.operations.etcd import Describe, Described
-from kvstore.service.watch.hub import STOPPING
+from kvstore.service.watch.hub import NodeStopping
 from kvstore.service.watch.watcher import DividedRevision
 
 STREAM_WATCHES_MAX = 20_000
@@ -134,7 +134,7 @@ class WatchStream:
                 return await read
             except RpcError as error:
                 temporary = error.status in (Status.UNAVAILABLE, Status.RESOURCE_EXHAUSTED)
-                if not temporary or error.message == errors.STOPPED.message:
+                if not temporary or error.kind is errors.STOPPED:
                     raise
             await asyncio.sleep(RETRY_SECONDS)
             read = self._batcher.read(self._call, operation)
@@ -258,7 +258,7 @@ class WatchStream:
                     wanted = watch.selection(revision)
                     await (self._send_fragments if wanted.options.fragment else self._send_whole)(watch, wanted)
         except RpcError as error:
-            if error.message == errors.COMPACTED.message:
+            if error.kind is errors.COMPACTED:
                 await self._end_compacted(watch)
             elif error.status in (Status.UNAVAILABLE, Status.UNAUTHENTICATED):
                 raise
@@ -360,7 +360,7 @@ class WatchStream:
 
 def _stream_error(error: KVError) -> RpcError | None:
     """The error for the whole stream, if the client has to authenticate again or move to another node."""
-    if error.message == STOPPING:
+    if isinstance(error, NodeStopping):
         return errors.STOPPED()
     return errors.rpc_error(error) if isinstance(error, Unauthenticated) else None
 
