@@ -40,7 +40,7 @@ that takes more than 25 minutes."""
 PARTS = range(1, max(SLOW_PARTS) + 1)
 
 TOOLS = {
-    "chromium": r'"chromium"',
+    "chromium": r'"chromium"|from tests\.api\.browsers\b',
     "docker": r"from tests\.compose\b",
     "former_python": r"from tests\.upgrade\.libraries\b",
     "hosts": r"from tests\.deploy\.hosts\b",
