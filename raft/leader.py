@@ -272,6 +272,16 @@ def tell_commit(core: Core) -> None:
             lead.deferral.release()
 
 
+def push_commit(core: Core) -> None:
+    """Like `tell_commit`, but also for peers whose acknowledgement is outstanding. A heartbeat cannot commit entries
+    that the peer is not known to have, so they get an append."""
+    tell_commit(core)
+    commit = core.log.commit
+    for _, progress in core.tracker.peers:
+        if progress.state is _REPLICATE and progress.match < commit and progress.sent_commit < commit:
+            progress.append_due = leading(core).send_due = True
+
+
 def on_own_durable(core: Core) -> None:
     """The leader's own log is durable up to `stable_index`."""
     own = core.tracker.progress.get(core.id)

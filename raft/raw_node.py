@@ -501,6 +501,11 @@ class RawNode:
         if self._core.leading is not None:
             leader.tell_commit(self._core)
 
+    def push_commit(self) -> None:
+        """Like `tell_commit`, without waiting for any peer's acknowledgement of those entries. Leader only."""
+        if self._core.leading is not None:
+            leader.push_commit(self._core)
+
     def defer_followers(self) -> None:
         """Leader: batch the followers' work that no commit waits for (deferral.py). Call right after a commit."""
         lead = self._core.leading

@@ -2,7 +2,8 @@
 
 A separate message would cost each follower an iteration per entry. Clients do not wait for it: the leader answers
 writes, and sends the commit index ahead of a follower's ReadIndex reply. It is sent immediately for splits, merge
-steps, membership changes and empty entries, which followers must apply promptly.
+steps, membership changes and empty entries, which followers must apply promptly, and ahead of an answer to another
+node about an etcd keyspace (router/read_since.py).
 
 Invariant: a follower is sent the commit index within DELAY_SECONDS of its group's last commit. While more commits
            follow, appends carry the index. The driver calls `broadcast` every PERIOD_SECONDS while any is pending.

@@ -28,15 +28,27 @@ class ReplicaStatus(NamedTuple):
     size: int  # of data and history
 
 
+class Shown:
+    """The highest revision of one keyspace that this node has learned for a response, over all listeners."""
+
+    __slots__ = ("revision",)
+
+    def __init__(self) -> None:
+        self.revision = 0
+
+    def note(self, revision: int) -> None:
+        self.revision = max(self.revision, revision)
+
+
 class Availability:
     def __init__(self, router: ShardRouter, peer_alive: Callable[[str], bool]) -> None:
         """`peer_alive` takes the id of a node that shares a group with this one."""
         self.keyspaces = router.keyspaces
-        self.revisions_read: dict[int, int] = {}  # by keyspace number: the highest that `note_revision` was given
         self._router = router
         self._peer_alive = peer_alive
         self._shards: dict[int, int] = {}  # by keyspace number
         self._probes: dict[int, asyncio.Task[None]] = {}  # likewise
+        self._shown: dict[int, Shown] = {}  # likewise
         self._detours: set[int] = set()  # the keyspaces whose last probe succeeded
 
     async def close(self) -> None:
@@ -73,8 +85,12 @@ class Availability:
         replica = self._replica(keyspace)
         return replica is not None and replica.state is not None and replica.state.applied_index < index
 
-    def note_revision(self, keyspace: int, revision: int) -> None:
-        self.revisions_read[keyspace] = max(revision, self.revisions_read.get(keyspace, 0))
+    def shown(self, keyspace: int) -> Shown:
+        """Adding a keyspace drops the deleted ones."""
+        if keyspace not in self._shown:
+            self._shown = {one: shown for one, shown in self._shown.items() if one not in self.keyspaces.deleted}
+            self._shown[keyspace] = Shown()
+        return self._shown[keyspace]
 
     def replica_status(self, keyspace: int) -> ReplicaStatus | None:
         if (replica := self._replica(keyspace)) is None or (state := replica.state) is None:
@@ -140,5 +156,5 @@ class Availability:
             return None
         if not isinstance(result, Described):
             return None
-        self.note_revision(number, result.revision)
+        self.shown(number).note(result.revision)
         return result

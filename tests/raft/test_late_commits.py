@@ -78,3 +78,15 @@ def test_a_follower_has_no_commit_to_broadcast() -> None:
     replica = Lone(late_commits=True)
     replica.node.tell_commit()
     assert replica.drain() == []
+
+
+def test_a_push_reaches_a_follower_whose_acknowledgement_is_outstanding() -> None:
+    leader, _ = _committed()
+    commit = leader.node.commit
+    leader.node.push_commit()
+    sent = leader.drain()
+    assert _commits_sent(sent) == [(2, commit)]
+    appends = [(one.to_id, one.index, one.commit, one.entries) for one in only(sent, MessageType.APPEND)]
+    assert appends == [(3, commit, commit, ())]
+    leader.node.push_commit()
+    assert leader.drain() == leader.acknowledge(3) == []

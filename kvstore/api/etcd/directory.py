@@ -39,12 +39,14 @@ class Keyspace:
         self.number = number  # 0 if it does not exist
         self.traffic = traffic
         self.limits = limits
+        self.shown = availability.shown(number)
         self._availability = availability
         self._cluster_id = cluster_id
         self._member_id = member_id
         self.origin: bytes = self.header(0).SerializeToString()
 
     def header(self, revision: int) -> Message:
+        self.shown.note(revision)
         return pb.ResponseHeader(
             cluster_id=self._cluster_id, member_id=self._member_id, revision=revision, raft_term=RAFT_TERM
         )

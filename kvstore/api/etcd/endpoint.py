@@ -102,6 +102,7 @@ class Endpoint:
             keyspace.origin,
             (self._authenticator.policy.current, keyspace.number) if identified else None,
             keyspace.limits,
+            keyspace.shown,
         )
 
     def repeat(self, call: Call) -> bool:

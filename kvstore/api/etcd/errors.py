@@ -78,13 +78,13 @@ def shed(call: Call) -> RpcError:
     return TOO_MANY_REQUESTS()
 
 
-def rpc_error(error: KVError | Failure | RpcError) -> RpcError:
+def rpc_error(error: KVError | Failure | RpcError, call: Call | None = None) -> RpcError:
     """An error that etcd does not have keeps its text. It is never NOT_FOUND, which clients take for a lost lease."""
     if isinstance(error, RpcError):
         return error
     if not error.definite:
         return TIMED_OUT()
     if known := _BY_REASON.get(error.reason) or _BY_CODE.get(error.code):
-        return known()
+        return TIMED_OUT() if known is NO_LEADER and call is not None and call.has_leader() else known()
     status = Status.INVALID_ARGUMENT if error.code == Code.INVALID else Status.FAILED_PRECONDITION
     return RpcError(status, f"kvstore: {error.message}")

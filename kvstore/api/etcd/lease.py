@@ -22,7 +22,7 @@ from kvstore.api.etcd.ranges import Budget, RangeReader
 from kvstore.api.etcd.rpc import Call, Message, Method, RpcError, Status, Stream
 from kvstore.base.errors import KVError
 from kvstore.base.limits import FRAME_OPERATIONS_MAX, MIB
-from kvstore.operations.etcd import Describe, Described
+from kvstore.operations.etcd import Describe
 from kvstore.operations.leases import (
     LEASE_PAGE_MAX,
     LEASE_TTL_MS_MAX,
@@ -64,7 +64,7 @@ class Headers:
             if now - self._asked_at.get(number, -math.inf) >= REVISION_READ_SECONDS:
                 self._asked_at[number] = now
                 self._read(call)
-        return call.header(max(1, applied or 0, self._availability.revisions_read.get(number, 0)))
+        return call.header(max(1, applied or 0, call.shown.revision))
 
     async def after_write(self, call: Call) -> Message:
         """The current revision, unless reading it is refused or slow."""
@@ -75,12 +75,7 @@ class Headers:
         return self._availability.keyspaces.numbers().get(call.keyspace, 0)
 
     def _read(self, call: Call) -> asyncio.Future[Any]:
-        number = self._number(call)
-
-        def learn(_: Call, described: Described) -> None:
-            self._availability.note_revision(number, described.revision)
-
-        reading = self._batcher.read(call, Describe(0), learn)
+        reading = self._batcher.read(call, Describe(0), lambda call, described: call.shown.note(described.revision))
         reading.add_done_callback(asyncio.Future.exception)  # a failure is ignored
         return reading
 

@@ -10,6 +10,7 @@ from kvstore.api.etcd.traffic import MethodCounts, Traffic
 from kvstore.api.etcd.write_order import Arrivals, OnWrite
 from kvstore.base.long_work import Slices
 from kvstore.service.authenticator import Caller
+from kvstore.service.availability import Shown
 from kvstore.service.protocol import DataService
 
 Message = Any  # protobuf classes are built at run time
@@ -52,7 +53,7 @@ class Call:
     service: DataService  # acts for `caller`
     caller: Caller
     keyspace: str
-    header: Callable[[int], Message]  # the ResponseHeader for a revision
+    header: Callable[[int], Message]  # the ResponseHeader for a revision, which it notes in `shown`
     has_leader: Callable[[], bool]  # whether this node knows a live leader of the keyspace
     timeout_ms: int  # for one operation of the store; the transport enforces the client's deadline
     require_leader: bool = False
@@ -61,6 +62,7 @@ class Call:
     origin: bytes = b""  # a serialized ResponseHeader without its revision
     admitted: tuple[object, int] | None = None  # the policy and keyspace number, for `Endpoint.repeat`
     limits: RequestLimits = DEFAULT_LIMITS  # the keyspace's, when the call began
+    shown: Shown = field(default_factory=Shown)  # the keyspace's; no serializable read returns an earlier revision
     on_write: OnWrite | None = None  # if it follows an unanswered watch request; it is then never `direct`
     arrivals: Arrivals | None = None  # of a watch stream, if its connection can also carry writes
 
