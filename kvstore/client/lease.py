@@ -13,6 +13,7 @@ from kvstore.client import lease_calls
 from kvstore.client.blocking.loop_thread import LoopThread
 from kvstore.client.features.renewer import Holding, Renewer
 from kvstore.client.forks import process_key
+from kvstore.client.nesting import check_may_write
 from kvstore.client.quantities import ttl_ms
 
 GRANTS_MAX = 3
@@ -56,6 +57,7 @@ class Lease:
         """Grant the lease and start renewing it, as `async with` does."""
         if self._opened:
             raise RuntimeError("a lease can be opened only once: call lease() again")
+        check_may_write(self._submitter.dispatcher)
         self._opened = True
         submitter = self._submitter
         deadline, clock = submitter.deadline(self._timeout), submitter.runtime.boot_time
@@ -91,7 +93,7 @@ class Lease:
         Does nothing in a forked child, or once the client is closed.
         """
         if self._revocable():
-            self._submitter.runtime.checked()
+            check_may_write(self._submitter.runtime.checked())
             self._renewer.drop(self.id)
             try:
                 await lease_calls.revoke(self._submitter, self.id, self._timeout if timeout is None else timeout)
@@ -169,6 +171,7 @@ class SyncLease:
 
     def revoke(self, *, timeout: float | None = None) -> None:
         if self.aio._revocable():
+            check_may_write(self.aio._submitter.dispatcher)
             self.aio._abandon()  # even if the call is interrupted before it starts
             self._thread.call(self.aio.revoke(timeout=timeout))
 

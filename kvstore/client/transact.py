@@ -9,8 +9,9 @@ import random
 from collections.abc import Iterator
 from contextlib import contextmanager
 
-from kvstore.base.errors import Conflict, KVError, Locked, Overloaded, Unavailable
+from kvstore.base.errors import Conflict, Invalid, KVError, Locked, Overloaded, Unavailable
 from kvstore.client.answers import unexpected
+from kvstore.client.dispatch.dispatcher import Dispatcher
 from kvstore.client.dispatch.submitter import Submitter
 from kvstore.client.features import ranges
 from kvstore.client.features.conditional import send
@@ -26,6 +27,7 @@ ATTEMPT_SECONDS_MIN = 0.001
 PAUSE_SECONDS_MAX = 2.0
 PAUSE_GROWTH = 4.0
 WAIT_SECONDS_MAX = 3_600.0
+CONNECT_POLL_SECONDS = 0.01  # for another client, which may run on another event loop
 PATIENCE = 0.85  # the share of the time left that a call waits for its turn
 
 
@@ -48,6 +50,19 @@ def pause_seconds(conflicts: int, attempt: float, elapsed: float, timeout: float
     return rng.uniform(0.5, 1.0) * max(min(grown, ceiling, PAUSE_SECONDS_MAX), ATTEMPT_SECONDS_MIN)
 
 
+def _is_same_keyspace(own: Dispatcher, other: Dispatcher) -> bool:
+    """False while either client has yet to learn its routes. Raises Invalid if the keyspaces differ."""
+    if own is other:
+        return True
+    if own._keyspace != other._keyspace:
+        raise Invalid(f"the transaction belongs to keyspace {own._keyspace!r}, not to {other._keyspace!r}")
+    if own.routes.keyspace is None or other.routes.keyspace is None:
+        return False
+    if (own._cluster, own.routes.keyspace) != (other._cluster, other.routes.keyspace):
+        raise Invalid(f"the transaction belongs to another cluster, or to another keyspace named {own._keyspace!r}")
+    return True
+
+
 class TransactCall:
     """Created on any thread. Its coroutines run on the client's event loop."""
 
@@ -66,6 +81,22 @@ class TransactCall:
         self._turn: Turn | None = None
         self._shared = SharedTurn(submitter, self._began, self._began + PATIENCE * self._timeout)
         self._error: KVError | None = None  # the latest error of a read
+        self._unverified: tuple[Dispatcher, ...] = ()  # clients that must turn out to have this one's keyspace
+
+    def require_keyspace(self, other: Dispatcher) -> None:
+        """Raises Invalid if another client has another keyspace. If that is not known yet, the commit does."""
+        if other not in self._unverified and not _is_same_keyspace(self.submitter.dispatcher, other):
+            self._unverified += (other,)
+
+    async def _verify_keyspaces(self) -> None:
+        own = self.submitter.dispatcher
+        if own.routes.keyspace is None:
+            await own.fresh_routes(self._time_left())
+        while not all(_is_same_keyspace(own, other) for other in self._unverified):
+            if self._time_left() < 2 * CONNECT_POLL_SECONDS or own.closed:
+                raise Unavailable("the client of a queue or run in this transaction has not reached its keyspace")
+            await asyncio.sleep(CONNECT_POLL_SECONDS)
+        self._unverified = ()
 
     async def fetch(self, keys: list[bytes]) -> list[Found | None]:
         submitter = self.submitter
@@ -106,6 +137,8 @@ class TransactCall:
     async def _finish(self, workspace: Workspace, raised: Exception | None) -> bool:
         queued = False
         try:
+            if self._unverified and raised is None:
+                await self._verify_keyspaces()
             queued = raised is None and await self._wait_for_turn(workspace)
             if not queued and await self._commit(workspace, raised):
                 return True

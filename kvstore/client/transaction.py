@@ -10,10 +10,12 @@ from typing import Any, NoReturn, Protocol, Self, Unpack, cast
 
 from kvstore.client.batch import check_size
 from kvstore.client.blocking.loop_thread import LoopThread
+from kvstore.client.dispatch.submitter import Submitter
 from kvstore.client.features.conditional import make_put
 from kvstore.client.features.folders import ChildOptions, plan
 from kvstore.client.features.workspace import ChildCursor, Cursor, Workspace, check_read_count
 from kvstore.client.keys import Bound, Key, Value, checked_key, keys_of, range_of, range_to_delete, to_bytes
+from kvstore.client.nesting import RUNNING, RunningFunction, check_may_write, writes_allowed
 from kvstore.client.quantities import LeaseRef
 from kvstore.client.transact import TransactCall
 from kvstore.operations import Delete, Found, Item, Page, Scan
@@ -21,6 +23,7 @@ from kvstore.operations.folders import Child
 
 ENDED = "the transaction has ended: use it, and its scans, only inside the function that was passed to transact()"
 NOT_AWAITED = "a read was not awaited: with Client, use `async def` and `await txn.get(...)`, or use SyncClient"
+NOT_A_LIST = "the function returned a generator or scan, which would run after the commit: return a list"
 NOT_BLOCKING = "SyncClient.transact needs a plain function: remove `async`, or use Client"
 
 
@@ -30,6 +33,8 @@ class _Cursor[T](Protocol):
 
 
 class _Attempt:
+    _writes_allowed = staticmethod(writes_allowed)
+
     def __init__(self, call: TransactCall) -> None:
         self._call = call
         self._workspace = Workspace()
@@ -50,6 +55,19 @@ class _Attempt:
     ) -> None:
         """Delete a range, named as in `Client.delete_range`. The commit raises TooLarge if it has over 1,000 keys."""
         self._active().delete_range(*range_to_delete(prefix, start, end, everything=all))
+
+    def _require_keyspace(self, submitter: Submitter) -> None:
+        """For whatever keeps its keys in another client's keyspace. Raises Invalid, now or before the commit."""
+        self._active()
+        self._call.require_keyspace(submitter.dispatcher)
+
+    def _checked[T](self, result: T) -> T:
+        """The function's result, if the attempt may commit."""
+        if inspect.isgenerator(result) or inspect.isasyncgen(result) or isinstance(result, TransactionScan):
+            raise TypeError(NOT_A_LIST)
+        if RUNNING.get() and self._workspace.operations():
+            check_may_write(self._call.submitter.dispatcher)
+        return result
 
     def _active(self) -> Workspace:
         if self._ended:
@@ -120,6 +138,7 @@ class Transaction(_Attempt):
         return work
 
     async def _run[T](self, function: Callable[[Transaction], Awaitable[T] | T]) -> T:
+        running = RunningFunction(self._call.submitter.dispatcher)
         try:
             result = function(self)
             if inspect.isawaitable(result):
@@ -129,8 +148,9 @@ class Transaction(_Attempt):
             raise
         finally:
             self._ended = True
+            running.end()
         self._check_awaited()
-        return _checked_result(cast(T, result))
+        return self._checked(cast(T, result))
 
     def _check_awaited(self) -> None:
         """`if txn.get(key):` is always true, so a function that forgot `await` must not commit."""
@@ -217,14 +237,16 @@ class SyncTransaction(_Attempt):
         return self._read(checked, missing, self._thread.call(self._call.fetch(missing)) if missing else [])
 
     def _run[T](self, function: Callable[[SyncTransaction], T]) -> T:
+        running = RunningFunction(self._call.submitter.dispatcher)
         try:
             result = function(self)
         finally:
             self._ended = True
+            running.end()
         if inspect.iscoroutine(result):
             result.close()
             raise TypeError(NOT_BLOCKING)
-        return _checked_result(result)
+        return self._checked(result)
 
 
 async def run[T](call: TransactCall, function: Callable[[Transaction], Awaitable[T] | T]) -> T:
@@ -251,12 +273,6 @@ def run_blocking[T](call: TransactCall, thread: LoopThread, function: Callable[[
         else:
             if thread.call(call.finish(txn._workspace)):
                 return result
-
-
-def _checked_result[T](result: T) -> T:
-    if inspect.isgenerator(result) or inspect.isasyncgen(result) or isinstance(result, TransactionScan):
-        raise TypeError("the function returned a generator or scan, which would run after the commit: return a list")
-    return result
 
 
 def _values(records: list[Found | None]) -> list[bytes | None]:

@@ -61,10 +61,17 @@ class Recipe[C: Client | SyncClient]:
         return result.call() if isinstance(result, _InCaller) else result
 
     def _check_transaction(self, txn: object) -> None:
-        if txn is not None and not isinstance(
-            txn, SyncTransaction if isinstance(self._kv, SyncClient) else Transaction
-        ):
+        if txn is None:
+            return
+        if not isinstance(txn, SyncTransaction if isinstance(self._kv, SyncClient) else Transaction):
             raise TypeError(f"txn must come from this client's transact(), but its type is {type(txn).__name__}")
+        self._check_keyspace(txn)
+
+    def _check_keyspace(self, txn: Transaction | SyncTransaction) -> None:
+        """Raises Invalid, now or at the commit, unless the transaction is of this recipe's keyspace and cluster."""
+        txn._require_keyspace(
+            (self._kv._client if isinstance(self._kv, SyncClient) else self._asynchronous())._opened()
+        )
 
 
 class Resource[C: Client | SyncClient](Recipe[C], ABC):
@@ -98,6 +105,12 @@ async def _after[T](read: Awaitable[object], work: Callable[[], Awaitable[T]]) -
     return await work()
 
 
+async def _joining[T](txn: Transaction | SyncTransaction, work: Callable[[], Awaitable[T]]) -> T:
+    """A method that joins a transaction may first have to store its recipe's settings, outside that transaction."""
+    with txn._writes_allowed():
+        return await work()
+
+
 class bridged[**P, T]:
     """Decorates `async def method(self, kv, ...)`. Callers omit `kv`, and await the result only with a Client."""
 
@@ -116,10 +129,13 @@ class bridged[**P, T]:
 
         @functools.wraps(self._method)
         def call(*arguments: Any, **options: Any) -> Any:
-            def work(kv: Client) -> Coroutine[Any, Any, T]:
-                return self._method(recipe, kv, *arguments, **options)
+            txn = options.get("txn")
 
-            if isinstance(txn := options.get("txn"), Transaction) and isinstance(recipe._kv, Client):
+            def work(kv: Client) -> Coroutine[Any, Any, T]:
+                begin = functools.partial(self._method, recipe, kv, *arguments, **options)
+                return _joining(txn, begin) if isinstance(txn, Transaction | SyncTransaction) else begin()
+
+            if isinstance(txn, Transaction) and isinstance(recipe._kv, Client):
                 # A transaction with an unawaited read refuses to commit, which exposes a forgotten `await`.
                 return _after(txn.get_many([]), lambda: recipe._run(work))
             return recipe._run(work, opens=self.opens)

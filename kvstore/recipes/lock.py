@@ -81,6 +81,7 @@ class Contender[C: Client | SyncClient](Resource[C]):
         timeout = self._timeout if timeout is None else checked_timeout(timeout)
         if self._ticket is not None:
             raise RuntimeError(f"this {type(self).__name__} is in use: create one for each task or thread")
+        kv._writer()  # raises inside a transaction's function
         ticket = self._ticket = Ticket(kv, self._prefix, self._value, self._ttl, self._lease)
         try:
             await ticket.wait_granted(timeout)
@@ -91,6 +92,7 @@ class Contender[C: Client | SyncClient](Resource[C]):
 
     async def _close(self, kv: Client) -> None:
         if self._ticket is not None:
+            kv._writer()
             await self._leave(self._ticket)
 
     async def _leave(self, ticket: Ticket) -> None:

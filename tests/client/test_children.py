@@ -12,6 +12,7 @@ import pytest
 from kvstore.api.rest.ranges import LISTING_SCANS_MAX
 from kvstore.base.limits import KEY_BYTES_MAX, SCAN_BYTES_MAX
 from kvstore.client import Folder, Forbidden, Invalid, SyncClient
+from kvstore.client.nesting import writes_allowed
 from tests.operations.folders import expected, names
 from tests.service.secured import secured, token
 
@@ -120,7 +121,8 @@ async def test_a_transaction_conflicts_with_a_new_child_but_not_with_the_rest_of
             async def count(txn, other=other, seen=seen):
                 seen.append(await txn.children("d/"))
                 if len(seen) == 1:
-                    await kv.put(other, "")
+                    with writes_allowed():  # as another caller would
+                        await kv.put(other, "")
                 txn.put("total", str(len(seen[-1])))
 
             await kv.transact(count)

@@ -17,6 +17,7 @@ from kvstore.client import (
     Scan,
     TooLarge,
 )
+from kvstore.client.nesting import writes_allowed
 from kvstore.testing import ThreadedCluster
 from tests.client.hosting import PROGRAMS, python
 
@@ -68,7 +69,8 @@ def test_only_stale_reads_cause_a_retry(kv, ending, changed, runs):
     def function(txn):
         seen.append((txn.get("a"), contents(txn, start="b", limit=2)))
         if len(seen) == 1:
-            kv.put(changed, "2")
+            with writes_allowed():  # as another caller would
+                kv.put(changed, "2")
         if ending != "return":
             txn.put("y", str(len(seen)))
         if ending == "raise":

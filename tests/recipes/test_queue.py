@@ -8,6 +8,7 @@ from types import SimpleNamespace
 import pytest
 
 from kvstore.client import Client, FenceLost, Invalid, Timeout, Unavailable
+from kvstore.client.nesting import writes_allowed
 from kvstore.recipes import ClaimLost, Queue, QueueCounts, tasks
 from kvstore.recipes.partition import Partition, State
 from tests.recipes.simulated import partition, started
@@ -100,7 +101,8 @@ def test_a_replaced_claim_is_fenced():
         async def slow(txn):
             await queue.ack(old, txn=txn)
             await queue.enqueue("effect", txn=txn)
-            replacements.append(await queue.claim())
+            with writes_allowed():  # as another consumer would
+                replacements.append(await queue.claim())
 
         for call in (kv.transact(slow), queue.ack(old), queue.nack(old), queue.extend(old)):
             with pytest.raises(ClaimLost):

@@ -11,6 +11,7 @@ import pytest
 
 from jepsen import simulate
 from kvstore.client import Compacted, Invalid, Watch
+from kvstore.client.nesting import writes_allowed
 from kvstore.runs import store, streams, transitions
 from kvstore.runs.keys import RunKeys
 from kvstore.runs.limits import STREAMS_MAX
@@ -403,7 +404,8 @@ async def test_a_transactional_step_emits_once_and_only_if_it_commits(cluster, k
         if len(calls) == 1:
             raise ValueError
         if len(calls) == 2:
-            await kv.put("contended", "changed")
+            with writes_allowed():  # as another caller would
+                await kv.put("contended", "changed")
 
     @workflow
     async def counting():

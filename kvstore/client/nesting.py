@@ -1,0 +1,55 @@
+"""Refuses a client's writes inside the function of one of its transactions.
+
+Such a write would not be part of the transaction. It would be repeated with every attempt, and if it changed a key that
+the function has read, it would itself cause the next attempt.
+
+Invariant: only the function's own context, and the tasks and threads that copy it, are affected, and only until the
+           function returns.
+"""
+
+from collections.abc import Iterator
+from contextlib import contextmanager
+from contextvars import ContextVar
+
+from kvstore.client.dispatch.dispatcher import Dispatcher
+
+NESTED = (
+    "a write through the client inside a transaction's function would be repeated with each attempt: "
+    "write through the transaction, or after transact() has returned"
+)
+
+RUNNING: ContextVar[tuple[RunningFunction, ...]] = ContextVar("transaction functions", default=())
+
+
+class RunningFunction:
+    """Marks the current context while a transaction's function runs."""
+
+    __slots__ = ("_outer", "dispatcher")
+
+    def __init__(self, dispatcher: Dispatcher) -> None:
+        self.dispatcher: Dispatcher | None = dispatcher  # identifies the client; None once the function has returned
+        outer = self._outer = RUNNING.get()
+        RUNNING.set((*filter(lambda one: one.dispatcher, outer), self) if outer else (self,))
+
+    def end(self) -> None:
+        """A coroutine that is garbage collected calls this in another context, which must stay as it is."""
+        if self in RUNNING.get():
+            RUNNING.set(self._outer)
+        self.dispatcher, self._outer = None, ()
+
+
+def check_may_write(dispatcher: Dispatcher) -> None:
+    """Raises RuntimeError. Hot paths call it only if `RUNNING` is not empty."""
+    for function in RUNNING.get():
+        if function.dispatcher is dispatcher:
+            raise RuntimeError(NESTED)
+
+
+@contextmanager
+def writes_allowed() -> Iterator[None]:
+    """For a write that is harmless to repeat, or to keep if the transaction fails."""
+    token = RUNNING.set(())
+    try:
+        yield
+    finally:
+        RUNNING.reset(token)
