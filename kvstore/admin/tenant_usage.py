@@ -3,6 +3,8 @@
 Invariant: a shard counts once, however many replicas report it, and keeps its last size while none does.
 Invariant: older nodes ignore the fields that they do not know, and new fields have defaults.
 Invariant: for one set of reports, the members' shares of a rate limit are positive and add up to 1.
+Invariant: bulk work on one node does not take the half of a limit that small requests on another may use,
+           or the reverse.
 """
 
 import math
@@ -42,9 +44,15 @@ class Report(msgspec.Struct, frozen=True):
     costs: Rates = {}  # in the units of `traits.cost`
     watches: dict[int, int] = {}  # by keyspace
     drawn: dict[int, dict[str, int]] | msgspec.UnsetType = msgspec.UNSET  # `Meter.drawn`, by keyspace
+    bulk: dict[int, float] = {}  # by keyspace with a rate limit: the part of both `rates` that came in bulk frames
 
     def drawn_by(self, keyspace: int) -> dict[str, int]:
         return {} if self.drawn is msgspec.UNSET else self.drawn.get(keyspace, {})
+
+    def demand(self, keyspace: int) -> tuple[float, float]:
+        """Operations per second in small and in bulk frames, admitted or not."""
+        bulk = self.bulk.get(keyspace, 0.0)
+        return max(0.0, sum(self.rates.get(keyspace, ())) - bulk), bulk
 
 
 class Usage(msgspec.Struct, omit_defaults=True):
@@ -63,6 +71,7 @@ class Usage(msgspec.Struct, omit_defaults=True):
     sessions: int = 0  # a client has one in each shard that it writes to
     pins: int = 0  # a snapshot or backup has one in each shard
     overdrawn: dict[str, int] | None = None  # bytes by kind of work; None until the collector has reported them
+    small_part: float = 0.5  # of `share`, what small frames can rely on
 
 
 @dataclass(slots=True)
@@ -71,6 +80,7 @@ class Meter:
 
     admitted: int = 0
     refused: int = 0
+    bulk: int = 0  # of both, those that came to a rate limit in bulk frames
     usage: Usage = field(default_factory=Usage)
     drawn: Counter[str] = field(default_factory=Counter)  # bytes admitted at the quota and not yet reported, by work
 
@@ -147,7 +157,7 @@ class Ledger:
                 total.complete = False
 
     def usage_for(self, node: str, limits: Mapping[int, int], members: int) -> dict[int, Usage]:
-        """Shares are proportional to demand, so a request has the same chance on every node."""
+        """The cluster's usage, with this node's share of each rate limit."""
         totals = {keyspace: replace(one, used_bytes=max(0, one.used_bytes)) for keyspace, one in self._storage.items()}
         for _, report in self._reports.values():
             for keyspace in report.rates.keys() & totals.keys():
@@ -159,7 +169,20 @@ class Ledger:
             for keyspace in report.watches.keys() & totals.keys():
                 totals[keyspace].watches += report.watches[keyspace]
         for keyspace in limits.keys() & totals.keys():
-            total, own = totals[keyspace], sum(self._reports[node][1].rates.get(keyspace, ()))
-            idle = IDLE_PART * limits[keyspace]
-            total.share = (own + idle / members) / (total.admitted_rate + total.refused_rate + idle)
+            demands = {name: report.demand(keyspace) for name, (_, report) in self._reports.items()}
+            total = totals[keyspace]
+            total.share, total.small_part = _divide(limits[keyspace], demands, node, members)
         return totals
+
+
+def _divide(limit: int, demands: Mapping[str, tuple[float, float]], node: str, members: int) -> tuple[float, float]:
+    """A node's share of the limit, and the part of it for small frames.
+
+    Small and bulk demand each get what the other leaves, and at least half. Within a kind, shares are proportional to
+    demand, so a request has the same chance on every node.
+    """
+    idle = IDLE_PART * limit
+    small, bulk = sum(one[0] for one in demands.values()) + idle, sum(one[1] for one in demands.values())
+    of_small, of_bulk = (demands[node][0] + idle / members) / small, (demands[node][1] + idle / members) / (bulk + idle)
+    for_small, for_bulk = min(small, max(limit / 2, limit - bulk)), min(bulk, max(limit / 2, limit - small))
+    return (of_small * for_small + of_bulk * for_bulk) / (for_small + for_bulk), of_small / (of_small + of_bulk)

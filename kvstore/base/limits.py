@@ -50,6 +50,7 @@ POSITION_PIECES_MAX = 16_384  # key ranges in one position or resume token
 
 COST_BYTES = 4 * KIB  # this many bytes of a request cost as much as one key; see operations/traits.py
 SMALL_BYTES = 8 * KIB  # a larger request is bulk work; see pool.py
+SMALL_FRAME_OPERATIONS = 16  # under a rate limit, a frame with more is bulk work
 FRAME_COST_MAX = 2_048  # of a frame of several mutations, without the term for bytes; then TOO_LARGE
 ENTRY_BYTES_MAX = 1 * MIB  # staged commands are packed into entries of about this size
 ENTRY_OPERATIONS_MAX = 1_024  # by cost: an entry's changes are made in one step, at 1 to 50 us per key

@@ -2,7 +2,8 @@
 
 Invariant: the router retries none of the codes raised here, so a refused request never reaches a shard.
 Invariant: only admitted operations use up the rate limit or an overdraft.
-Invariant: renewals and the cuts of backups have buckets of their own, so no debt of other operations delays them.
+Invariant: renewals, the extensions of claims and the cuts of backups have buckets of their own, so no debt of other
+           operations delays them.
 """
 
 import math
@@ -20,11 +21,13 @@ from kvstore.base.errors import (
     RateLimited,
     Unavailable,
 )
+from kvstore.base.limits import SMALL_FRAME_OPERATIONS
 from kvstore.base.rate_limit import TokenBucket
 from kvstore.base.site import refusal
 from kvstore.meta.policy import Policy, Tenant
 from kvstore.meta.policy_cache import PolicyCache
-from kvstore.operations import traits
+from kvstore.operations import Txn, traits
+from kvstore.operations.claims import extends_claim
 from kvstore.operations.leases import GrantLease
 from kvstore.operations.snapshots import CheckCut, TakeCut
 from kvstore.operations.traits import Operation
@@ -40,25 +43,68 @@ _CHANGES = traits.kinds_with(lambda row: row.access in ("write", "admin")) - tra
 
 
 class Bucket(TokenBucket):
-    """A keyspace's rate limit. Any positive balance admits a batch of any size, so none is starved."""
+    """Any positive balance admits a frame of any size, so none is starved."""
 
-    __slots__ = ("limit",)
+    __slots__ = ()
 
-    def __init__(self, limit: int) -> None:
-        super().__init__(rate=limit, burst=limit * BURST_SECONDS, period=1_000)
-        self.limit = limit
+    def __init__(self, per_second: int) -> None:
+        super().__init__(rate=per_second, burst=per_second * BURST_SECONDS, period=1_000)
 
-    def take(self, cost: int, *, share: float, now_ms: int) -> int:
-        """Return 0 if admitted, or else the least milliseconds to wait. `share` is this node's part of the limit."""
-        rate = self.limit * share
-        self.set_rate(rate, burst=rate * BURST_SECONDS)
+    def take(self, cost: int, *, per_second: int, now_ms: int) -> int:
+        """Return 0 if admitted, or else the least milliseconds to wait."""
+        self.set_rate(per_second, burst=per_second * BURST_SECONDS)
         if self.refill(now_ms) > 0:
             self.level -= cost
             return 0
-        return RETRY_STEP_MS * max(1, math.ceil(-self.level / self.limit * 1_000 / RETRY_STEP_MS))
+        return _wait_ms(-self.level, per_second)
 
     def refund(self, cost: int) -> None:
-        self.level += cost  # `take` caps the balance before it uses it
+        self.level += cost  # the balance is capped before it is used
+
+
+class RateLimit:
+    """A keyspace's rate limit on this node, as one balance for small frames and one for bulk frames.
+
+    Each gains its part of the rate, and overflows into the other.
+
+    Invariant: a frame goes into debt only on the balance of its own kind.
+    Invariant: bulk work may spend the upper half of what small frames have saved. So a frame of a few dozen keys need
+               not wait until one of thousands is paid off.
+    """
+
+    __slots__ = ("_bulk", "_now_ms", "_small", "limit")
+
+    def __init__(self, limit: int, now_ms: int) -> None:
+        self.limit = limit
+        self._small, self._bulk = Bucket(limit), Bucket(limit)
+        self._now_ms = now_ms
+
+    def take(self, cost: int, *, share: float, small_part: float, now_ms: int) -> Bucket:
+        """Return the balance that has paid, or raise RateLimited. `share` is this node's part of the limit."""
+        small, bulk = self._small, self._bulk
+        burst = self.limit * share * BURST_SECONDS
+        gained = self.limit * share * max(0, now_ms - self._now_ms) / 1_000
+        self._now_ms = now_ms
+        for_small = min(small.level, burst) + gained * small_part
+        for_bulk = min(bulk.level, burst) + gained * (1 - small_part)
+        small.level = min(burst, for_small + max(0, for_bulk - burst))
+        bulk.level = min(burst, for_bulk + max(0, for_small - burst))
+
+        payer = small if cost <= SMALL_FRAME_OPERATIONS else bulk
+        if payer.level <= 0:
+            lacking = -payer.level
+            if payer is bulk and cost <= burst / 2:
+                lacking = min(lacking, cost + burst / 2 - small.level)
+            if lacking >= 0:
+                message = f"the keyspace is limited to {self.limit:,} operations per second"
+                raise RateLimited(message, retry_after_ms=_wait_ms(lacking, self.limit))
+            payer = small
+        payer.level -= cost
+        return payer
+
+
+def _wait_ms(lacking: float, per_second: int) -> int:
+    return RETRY_STEP_MS * max(1, math.ceil(lacking / per_second * 1_000 / RETRY_STEP_MS))
 
 
 class Tenants:
@@ -72,7 +118,9 @@ class Tenants:
         self._policy = policy
         self._meters = meters
         self._now_ms = now_ms
-        self.buckets: dict[int, Bucket] = {}  # of the keyspaces that have had a rate limit
+        self._limits: dict[int, RateLimit] = {}  # of the keyspaces that have had a rate limit
+        self.buckets: dict[int, Bucket] = {}  # likewise: the balance that paid for the latest frame, for its refund
+        self._extensions: dict[int, Bucket] = {}  # likewise
         self._renewals: dict[int, Bucket] = {}  # likewise
         self._cuts: dict[int, Bucket] = {}  # likewise
         self._shed_cost = defaultdict(int) if shed_cost is None else shed_cost  # by keyspace
@@ -89,7 +137,7 @@ class Tenants:
                 raise refusal(policy.site)
             tenant = policy.tenants.get(keyspace)
         if tenant is not None and tenant.deleted:
-            for buckets in (self.buckets, self._renewals, self._cuts):
+            for buckets in (self._limits, self.buckets, self._renewals, self._extensions, self._cuts):
                 buckets.pop(keyspace, None)
             raise NotFound("the keyspace was deleted")
         cost = traits.count(operations)
@@ -167,26 +215,32 @@ class Tenants:
                 self._charge_beside(self._renewals, keyspace, count, allowance, "renewals")
             elif _CUTS.issuperset(map(type, operations)):
                 self._charge_beside(self._cuts, keyspace, count, CUTS_PER_SECOND, "cuts")
+            elif extends_claim(operations[0]) and all(map(extends_claim, operations)):
+                allowance = max(limit, RENEWALS_PER_SECOND_MIN)
+                self._charge_beside(self._extensions, keyspace, len(operations), allowance, "extensions of claims")
             else:
                 self._charge(keyspace, count, limit, meter)
-        except RateLimited:
+        except RateLimited as error:
             self._shed_cost[keyspace] += traits.cost(operations)
+            if Txn in map(type, operations):  # a client of 0.6 sends extensions together with other writes
+                raise traits.over_limit(operations, lambda one: not extends_claim(one), error) or error from None
             raise
 
     def _charge_beside(self, buckets: dict[int, Bucket], keyspace: int, count: int, allowance: int, what: str) -> None:
         if (bucket := buckets.get(keyspace)) is None:
             bucket = buckets[keyspace] = Bucket(allowance)
-        bucket.limit = allowance
-        if wait_ms := bucket.take(count, share=1.0, now_ms=self._now_ms()):
+        if wait_ms := bucket.take(count, per_second=allowance, now_ms=self._now_ms()):
             raise RateLimited(f"the keyspace is limited to {allowance:,} {what} per second", retry_after_ms=wait_ms)
 
     def _charge(self, keyspace: int, cost: int, limit: int, meter: Meter) -> None:
         now_ms = self._now_ms()
-        bucket = self.buckets.get(keyspace)
-        if bucket is None or bucket.limit != limit:
-            bucket = self.buckets[keyspace] = Bucket(limit)
-        if wait_ms := bucket.take(cost, share=meter.usage.share or self._meters.equal_share, now_ms=now_ms):
-            raise RateLimited(f"the keyspace is limited to {limit:,} operations per second", retry_after_ms=wait_ms)
+        rate_limit = self._limits.get(keyspace)
+        if rate_limit is None or rate_limit.limit != limit:
+            rate_limit = self._limits[keyspace] = RateLimit(limit, now_ms)
+        if cost > SMALL_FRAME_OPERATIONS:
+            meter.bulk += cost
+        share = meter.usage.share or self._meters.equal_share
+        self.buckets[keyspace] = rate_limit.take(cost, share=share, small_part=meter.usage.small_part, now_ms=now_ms)
 
 
 def _enforce_alarms(tenant: Tenant, operations: Sequence[Operation]) -> None:

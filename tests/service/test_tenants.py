@@ -40,11 +40,11 @@ def test_a_batch_larger_than_the_limit_is_admitted_and_paid_off():
     edge, batch = Edge(Tenant(rate_limit=10)), Batch(0, [PUT] * 50)
     edge.write(batch)
     with pytest.raises(RateLimited) as caught:
-        edge.write(PUT)
+        edge.write(batch)
     assert caught.value.retry_after_ms == 4_000
     edge.now_ms = 4_001
     edge.write(batch)
-    assert (edge.meter.admitted, edge.meter.refused) == (100, 1)
+    assert (edge.meter.admitted, edge.meter.refused) == (100, 50)
 
 
 def test_only_reads_and_deletes_pass_over_quota():
@@ -93,6 +93,7 @@ def test_nested_transactions_are_charged_and_classified_at_every_depth():
 def test_renewals_pass_a_rate_limit_in_debt_up_to_an_allowance_of_their_own():
     edge, renewal = Edge(Tenant(rate_limit=10)), RenewLease(0, 7)
     edge.write(Batch(0, [PUT] * 1_000))
+    edge.write(*[PUT] * 16)
     edge.tenants.admit(1, [RenewSnapshot(0, b"", b"", 1_000, "token")], write=False)
     with pytest.raises(RateLimited):
         edge.write(renewal, PUT)
@@ -107,6 +108,7 @@ def test_renewals_pass_a_rate_limit_in_debt_up_to_an_allowance_of_their_own():
 def test_the_cuts_of_backups_pass_a_rate_limit_in_debt_up_to_an_allowance_of_their_own():
     edge, cut = Edge(Tenant(rate_limit=10)), TakeCut(0, b"", b"", 1_000)
     edge.write(Batch(0, [PUT] * 1_000))
+    edge.write(*[PUT] * 16)
     for others in ([TakeSnapshot(0, b"", b"", 1_000)], [cut, Get(0, b"k")]):
         with pytest.raises(RateLimited, match="operations"):
             edge.tenants.admit(1, others, write=False)
