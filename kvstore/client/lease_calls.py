@@ -7,6 +7,7 @@ from dataclasses import dataclass
 
 from kvstore.base.errors import KVError, LeaseNotFound, Timeout
 from kvstore.client.answers import unexpected
+from kvstore.client.dispatch.many import run_many
 from kvstore.client.dispatch.pending import MUTATION
 from kvstore.client.dispatch.submitter import Submitter
 from kvstore.operations import GetTtl, Mutation, ReadOperation, first_key
@@ -74,7 +75,7 @@ async def seconds_left(submitter: Submitter, lease: int, timeout: float) -> floa
 async def remaining_ms(submitter: Submitter, lifetimes: Sequence[tuple[int, int]], timeout: float | None) -> list[int]:
     """The time left for each (ttl_ms, lease) of a page. It is 0 only for a key that has neither."""
     reads = [wire.LeaseTtl(0, lease) for lease in sorted({lease for _, lease in lifetimes if lease})]
-    results = await submitter.many((submitter.submit(read, read.key, LINEARIZABLE, None, timeout), 0) for read in reads)
+    results = await run_many(submitter, reads, LINEARIZABLE, timeout)
     left_ms = {}
     for read, result in zip(reads, results, strict=True):
         if type(result) is not int:
@@ -93,8 +94,8 @@ async def info(submitter: Submitter, lease: int, timeout: float | None, *, keys:
         if not keys:
             return _public(page)
         found.update(page.keys)
-        reads = ((submitter.submit(GetTtl(0, key), key, LINEARIZABLE, None, timeout), 64) for key in page.unverified)
-        for key, result in zip(page.unverified, await submitter.many(reads), strict=True):
+        reads = await run_many(submitter, (GetTtl(0, key) for key in page.unverified), LINEARIZABLE, timeout)
+        for key, result in zip(page.unverified, reads, strict=True):
             if isinstance(result, KVError):
                 raise result
             if type(result) is wire.KeyLease and result.lease == lease:

@@ -78,6 +78,7 @@ class Refuse:
     retry_after_ms: int | None = None
     routes: tuple[Route, ...] = ()
     execute: bool = False  # execute before refusing, like a proposal whose outcome is unknown
+    reason: str = ""
 
 
 @dataclass(frozen=True)
@@ -179,7 +180,9 @@ class Node:
             definite = info.definite if fault.definite is None else fault.definite
             after = info.retry_after_ms if fault.retry_after_ms is None else fault.retry_after_ms
             stamp = self.cluster.stamp()
-            peer.push(Refused(frame.id, stamp, fault.code, "injected", definite, after, fault.routes))
+            peer.push(
+                Refused(frame.id, stamp, fault.code, "injected", definite, after, fault.routes, reason=fault.reason)
+            )
         elif isinstance(fault, FailEach):
             count = len(msgspec.msgpack.decode(frame.operations))
             peer.push(Results(frame.id, self.cluster.stamp(), [fault.failure] * count))

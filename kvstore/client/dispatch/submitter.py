@@ -16,7 +16,8 @@ from kvstore.client.dispatch.dispatcher import StaleAnswer
 from kvstore.client.dispatch.pending import MUTATION, Pending, Shape
 from kvstore.client.dispatch.runtime import Runtime
 from kvstore.client.features.transact_starts import Starts
-from kvstore.operations import Found, Get, Mutation, Put, ReadOperation, check_key
+from kvstore.operations import Found, Get, Mutation, Put, ReadOperation, Txn, check_key
+from kvstore.operations.claims import extends_claim
 from kvstore.operations.traits import RENEWALS
 from kvstore.operations.turns import Turns
 from kvstore.wire.stream import LINEARIZABLE
@@ -35,12 +36,14 @@ class Submitter:
         self.starts = Starts(runtime.loop, runtime.dispatcher.nodes, runtime.rng)
         self.contended: set[bytes] = set()  # keys whose last shared turn had to wait
         self.turns_waiting = 0  # calls that wait for a shared turn
-        self._timeout = timeout
+        self.timeout = timeout
+        self._resume = asyncio.Event()  # set unless bulk calls are pausing
+        self._resume.set()
         self._read_mode_ms = read_mode_ms
 
     def seconds(self, timeout: float | None) -> float:
         """The time that a call may take."""
-        return self._timeout if timeout is None else _time_left(timeout)
+        return self.timeout if timeout is None else _time_left(timeout)
 
     def deadline(self, timeout: float | None) -> float:
         return self.loop.time() + self.seconds(timeout)
@@ -49,7 +52,7 @@ class Submitter:
         """The fast path of a validated mutation, of one of the types in KEY_WRITES."""
         dispatcher = self.runtime.checked()
         now = self.loop.time()
-        deadline = now + (self._timeout if timeout is None else _time_left(timeout))
+        deadline = now + (self.timeout if timeout is None else _time_left(timeout))
         dispatcher.admit()
         future: asyncio.Future[Any] = self.loop.create_future()
         pending = Pending(future, operation, key, deadline, MUTATION)
@@ -65,7 +68,7 @@ class Submitter:
         """The fast path of a linearizable read of one validated key."""
         dispatcher = self.runtime.checked()
         now = self.loop.time()
-        deadline = now + (self._timeout if timeout is None else _time_left(timeout))
+        deadline = now + (self.timeout if timeout is None else _time_left(timeout))
         dispatcher.admit()
         future: asyncio.Future[Any] = self.loop.create_future()
         pending = Pending(future, Get(0, key), key, deadline, LINEARIZABLE)
@@ -83,7 +86,7 @@ class Submitter:
         """The general path, for any operation."""
         dispatcher = self.runtime.checked()
         deadline = self.deadline(timeout)
-        if type(operation) in RENEWALS:
+        if type(operation) in RENEWALS or (type(operation) is Txn and extends_claim(operation)):
             dispatcher.admit_renewal()
         else:
             dispatcher.admit()
@@ -91,6 +94,31 @@ class Submitter:
         dispatcher.batcher.others.append(Pending(future, operation, key, deadline, mode, shape))
         dispatcher.batcher.schedule()
         return future
+
+    def step(self, operation: Put | ReadOperation, key: bytes, mode: int, seconds: float) -> asyncio.Future[Any]:
+        """One operation of a bulk call (see many.py). It fails at once if a rate limit refuses it."""
+        dispatcher = self.runtime.checked()
+        deadline = self.loop.time() + _time_left(seconds)
+        dispatcher.admit()
+        future: asyncio.Future[Any] = self.loop.create_future()
+        pending = Pending(future, operation, key, deadline, mode, step_seconds=seconds)
+        batcher = dispatcher.batcher
+        if mode == MUTATION:
+            batcher.mutations.append(pending)
+        elif mode == LINEARIZABLE and type(operation) is Get:
+            batcher.gets.append(pending)
+        else:
+            batcher.others.append(pending)
+        if not batcher.scheduled:
+            batcher.schedule()
+        return future
+
+    async def pause(self, seconds: float) -> None:
+        """Wait for a rate limit. All bulk calls resume together, so that their operations share frames."""
+        if self._resume.is_set():
+            self._resume = asyncio.Event()
+            self.loop.call_later(seconds, self._resume.set)
+        await self._resume.wait()
 
     def submit_checked(self, operation: Put | Get, key: bytes, mode: int, timeout: float | None) -> asyncio.Future[Any]:
         """For the *_many calls: a validation error becomes this operation's result."""
@@ -128,7 +156,7 @@ class Submitter:
         return await self.submit_checked(put, put.key, MUTATION, timeout)
 
     async def many(self, submitting: Iterator[tuple[asyncio.Future[Any], int]]) -> list[Any]:
-        """Collect results and errors in order, with a bounded window of operations in flight."""
+        """Collect the results and errors of reads that share one deadline, with a bounded number in flight."""
         in_flight: deque[tuple[asyncio.Future[Any], int]] = deque()
         results: list[Any] = []
         size = 0
