@@ -17,6 +17,8 @@ from kvstore.api.http.browser_guard import BrowserGuard
 from kvstore.api.http.connection import charge_response
 from kvstore.api.http.in_flight import InFlight
 from kvstore.api.http.problems import ProblemResponse, internal_problem, problem, problem_of
+from kvstore.api.idempotency import check_key
+from kvstore.api.rest.arguments import IDEMPOTENCY_HEADER
 from kvstore.api.rest.conditions import refuse_unsupported
 from kvstore.base.errors import CODES, Code, KVError, StorageFault
 from kvstore.base.metrics import Metrics
@@ -50,6 +52,8 @@ def edge(
         try:
             guard.check(request.headers, request.method, request.path, request.transport)
             refuse_unsupported(request)
+            if IDEMPOTENCY_HEADER in request.headers:
+                check_key(request)
             preflight = guard.preflight(request)
             if preflight is None:
                 response = await (handler(request) if access is None else access.handle(request, handler))
