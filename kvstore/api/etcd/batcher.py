@@ -334,7 +334,7 @@ class Batcher:
         if mode is _LINEARIZABLE:
             return (await call.service.query(call.keyspace, operations, timeout_ms=timeout_ms))[0]
         if mode is _SERIALIZABLE:
-            return await read_serializable(call, operations, timeout_ms)
+            return await read_serializable(call, operations, timeout_ms, call.shown.revision)
         session, low = self._take_session(operations)
         try:
             return await call.service.execute(
@@ -368,15 +368,18 @@ def _fail_all(batch: _Batch, error: Exception) -> None:
         request.fail(error)
 
 
-async def read_serializable(call: Call, operations: list[ReadOperation], timeout_ms: int) -> list[Result]:
-    """Prefers the leader: etcd's clients expect to read what they wrote through this node, whose replica may lag."""
+async def read_serializable(
+    call: Call, operations: list[ReadOperation], timeout_ms: int, since: int = 0
+) -> list[Result]:
+    """From the leader if it responds soon, or else from any replica that has applied the revision `since`."""
     query = call.service.query
     if call.has_leader():
         try:
             return (await query(call.keyspace, operations, timeout_ms=min(timeout_ms, LEADER_WAIT_MS)))[0]
         except Unavailable, Timeout:
             timeout_ms = max(1, timeout_ms - LEADER_WAIT_MS)
-    return (await query(call.keyspace, operations, timeout_ms=timeout_ms, max_staleness_ms=ANY_STALENESS))[0]
+    stale = query(call.keyspace, operations, timeout_ms=timeout_ms, max_staleness_ms=ANY_STALENESS, since=since)
+    return (await stale)[0]
 
 
 def _deliver(requests: list[_Request], results: list[Result], *, may_retry: bool) -> int:
@@ -396,5 +399,5 @@ def _deliver(requests: list[_Request], results: list[Result], *, may_retry: bool
         elif may_retry and type(error_of_failure(result)) in _TEMPORARY:
             left += 1
         else:
-            request.fail(rpc_error(result))
+            request.fail(rpc_error(result, request.call))
     return left
