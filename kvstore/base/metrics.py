@@ -193,7 +193,7 @@ _GAUGES: Mapping[str, tuple[str, str]] = {
     ),
     "kvstore_disk_bytes": (
         "kind",
-        "The data directory's file system: free, size, and the thresholds low and floor.",
+        "The data directory's file system: free, size, the thresholds low and floor, and the overdraft that is left.",
     ),
     "kvstore_disk_full": ("", "1 while low disk space blocks writes."),
     "kvstore_unhealthy": ("reason", "1 for each reason in the node's health record."),

@@ -8,10 +8,11 @@ from contextlib import contextmanager
 from kvstore.api.rest.call import single
 from kvstore.api.rest.cursors import Span
 from kvstore.api.rest.ranges import RangeEndpoint
-from kvstore.base.errors import KVError, Timeout
+from kvstore.base.errors import DiskFull, KVError, Timeout
 from kvstore.base.limits import SESSION_BYTES
 from kvstore.base.time_corrections import Corrections
 from kvstore.operations import Condition, Found, Get, Page, Txn, TxnDone, TxnOperation
+from kvstore.operations.begun_work import only_otherwise
 from kvstore.service.protocol import DataService
 
 
@@ -58,12 +59,20 @@ class RunStore:
         self, conditions: Iterable[Condition], then: Iterable[TxnOperation], otherwise: Iterable[TxnOperation], /
     ) -> TxnDone:
         txn = Txn(1, list(conditions), list(then), list(otherwise))
+        try:
+            done = await self._execute(txn)
+        except DiskFull:  # a repeated start or signal needs no room
+            if (check := only_otherwise(txn)) is None or (done := await self._execute(check)).failed is None:
+                raise
+        self._written |= done.failed is None
+        return done
+
+    async def _execute(self, txn: Txn) -> TxnDone:
         session = secrets.token_bytes(SESSION_BYTES)  # lets the router resend it after a change of leader
         done = single(
             await self._service.execute(self._keyspace, [txn], timeout_ms=self._left_ms(), session=session, low=1)
         )
         assert isinstance(done, TxnDone), f"a transaction returned {type(done).__name__}"
-        self._written |= done.failed is None
         return done
 
     def _left_ms(self) -> int:
