@@ -22,12 +22,12 @@ def main(endpoints: str) -> None:
         list(pool.map(add_page, [kv] * 5))
         print("pages:", int(kv.get("report/pages") or 0))
 
-        with Lock(kv, "report") as lock:
-            kv.delete(lock.key)  # as if this process had been paused until its lease expired
-            try:
+        try:
+            with Lock(kv, "report") as lock:
+                kv.delete(lock.key)  # as if this process had been paused until its lease expired
                 kv.put("report/pages", "0", fence=lock)
-            except FenceLost:
-                print("the former holder's write was rejected")
+        except FenceLost:
+            print("the former holder's write was rejected")
 
 
 if __name__ == "__main__":

@@ -20,7 +20,7 @@ class Leader:
 
 
 class Election[C: Client | SyncClient](Contender[C]):
-    """Candidates lead in order of arrival. Entering campaigns, and leaving resigns."""
+    """Candidates lead in order of arrival. Entering campaigns, and leaving resigns or raises LockLost."""
 
     _GROUP = b"/{election}/"
 

@@ -1,14 +1,19 @@
 """A fair lock with fencing tokens.
 
 Invariant: `key` and `token` come only from a ticket that was granted, since a waiter's key would pass a fence too.
+Invariant: a block ends normally only if its lease was valid at the end, and the release did not find the key missing.
+           The key is written once, so it cannot have been missing in between.
 """
 
+import os
+from collections.abc import Iterator
+from contextlib import contextmanager
 from typing import ClassVar
 
 from kvstore.client import Client, Lease, SyncClient, SyncLease, TooLarge
 from kvstore.recipes.arguments import checked_name, checked_timeout, encoded
 from kvstore.recipes.bridge import Resource, bridged, bridged_open
-from kvstore.recipes.ticket import Ticket
+from kvstore.recipes.ticket import LockLost, Ticket
 
 VALUE_BYTES_MAX = 1024  # waiters read each other's values
 
@@ -44,6 +49,7 @@ class Contender[C: Client | SyncClient](Resource[C]):
         self._timeout = checked_timeout(timeout)
         self._ticket: Ticket | None = None  # waiting or holding
         self._granted: Ticket | None = None  # kept after a release, so that late fenced writes raise FenceLost
+        self._process = 0  # that acquired it
 
     @property
     def key(self) -> bytes:
@@ -72,6 +78,27 @@ class Contender[C: Client | SyncClient](Resource[C]):
         await ticket.wait_lost(checked_timeout(timeout))
         return ticket.lost
 
+    def __exit__(self, kind: object = None, *_: object) -> None:
+        with self._verified(kind):
+            super().__exit__()
+
+    async def __aexit__(self, kind: object = None, *_: object) -> None:
+        with self._verified(kind):
+            await super().__aexit__()
+
+    @contextmanager
+    def _verified(self, raised: object) -> Iterator[None]:
+        """Surrounds the release at the end of a block. A forked child never held the lock."""
+        ticket = self._granted
+        if raised is not None or ticket is None or ticket.is_leaving or self._process != os.getpid():
+            yield
+            return
+        was_lost = ticket.lost
+        yield
+        if was_lost or ticket.was_missing:
+            message = "the lock was lost before the end of its block: its lease ended, or its key was deleted"
+            raise LockLost(message, definite=False)
+
     def _last_granted(self) -> Ticket:
         if self._granted is None:
             raise RuntimeError(f"this {type(self).__name__} has not been acquired")
@@ -88,7 +115,7 @@ class Contender[C: Client | SyncClient](Resource[C]):
         except BaseException:
             await self._leave(ticket)
             raise
-        self._granted = ticket
+        self._granted, self._process = ticket, os.getpid()
 
     async def _close(self, kv: Client) -> None:
         if self._ticket is not None:
@@ -106,7 +133,8 @@ class Contender[C: Client | SyncClient](Resource[C]):
 class Lock[C: Client | SyncClient](Contender[C]):
     """A lock that waiters acquire in order of arrival. It is not reentrant.
 
-    A holder can lose it at any time, so pass it as `fence=` to the writes that it protects.
+    A holder can lose it at any time, so pass it as `fence=` to the writes that it protects. Leaving the block then
+    raises LockLost, unless the block has called `release` or raises itself.
     """
 
     _GROUP = b"/{lock}/"

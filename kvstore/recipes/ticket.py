@@ -50,7 +50,7 @@ class JoinTimeout(LockTimeout):
 
 
 class LockLost(Conflict):
-    """A waiter lost its place in the queue, because its lease ended or its key was deleted."""
+    """A holder lost its lock, or a waiter its place, because its lease ended or its key was deleted."""
 
 
 def queue_of[R: Item | Event](prefix: bytes, records: Iterable[R]) -> list[R]:
@@ -64,6 +64,7 @@ class Ticket:
         """Start joining the queue. The caller must call `leave`, whatever happens."""
         self.key = b""
         self.token = 0
+        self.was_missing = False  # `leave` found that the key no longer existed
         self._kv = kv
         self._prefix = prefix
         self._lease = self._shared = shared
@@ -78,6 +79,10 @@ class Ticket:
     @property
     def lost(self) -> bool:
         return self._removed or self._watching.done() or (self._lease is not None and self._lease.lost)
+
+    @property
+    def is_leaving(self) -> bool:
+        return self._leaving is not None
 
     @property
     def remaining(self) -> float:
@@ -168,13 +173,16 @@ class Ticket:
             if self.token and self._shared is not None:
                 await while_leased(self._shared, self._delete())
             elif self.token:
-                with suppress(KVError):  # only a shortcut: revoking takes several writes
-                    await self._kv.delete(self.key)
+                with suppress(KVError):  # revoking the lease deletes it too, but takes several writes
+                    self.was_missing = not await self._kv.delete(self.key)
             await stop(self._watching)
 
     async def _delete(self) -> None:
+        may_be_deleted = False
         while True:
-            with suppress(KVError):
-                await self._kv.delete(self.key)
+            try:
+                self.was_missing = not (await self._kv.delete(self.key) or may_be_deleted)
                 return
+            except KVError as error:
+                may_be_deleted |= not error.definite
             await asyncio.sleep(RETRY_SECONDS)

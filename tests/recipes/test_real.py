@@ -12,9 +12,10 @@ from urllib.parse import unquote
 import pytest
 from prometheus_client import CollectorRegistry
 
+from kvstore.cli.coordination import lock as lock_command
 from kvstore.client import Client, Forbidden, Invalid, QuotaExceeded, TooLarge
 from kvstore.meta.policy import Grant
-from kvstore.recipes import Election, Lock, Queue, Registry
+from kvstore.recipes import Election, Lock, LockLost, Queue, Registry
 from kvstore.testing import ThreadedCluster
 from kvstore.testing.polling import eventually
 from tests.cli.conftest import Kvctl
@@ -67,12 +68,32 @@ def test_misuse(node, kv):
     ):
         with pytest.raises(error):
             call()
-    with kv.lease(60) as lease, Lock(kv, "misuse", lease=lease) as lock:
+    with pytest.raises(LockLost), kv.lease(60) as lease, Lock(kv, "misuse", lease=lease) as lock:
         with pytest.raises(RuntimeError, match="in use"):
             lock.acquire()
         assert not lock.wait_lost(0)
         kv.close()
         assert lock.lost
+
+
+def test_leaving_a_block_whose_lock_was_lost_raises(kv):
+    with pytest.raises(LockLost), Lock(kv, "broken", 60) as lock:
+        kv.delete(lock.key)
+    with lock:
+        kv.delete(lock.key)
+        lock.release()
+    assert kv.count(prefix="broken") == 0
+
+
+def test_kvctl_reports_a_loss_that_it_has_not_noticed(node, kv, monkeypatch):
+    async def supervise(held, job, interval):
+        code = await original(held, job, interval)
+        kv.delete(held.key)  # blocks the loop, so no event arrives before the release
+        return code
+
+    original = lock_command._supervise
+    monkeypatch.setattr(lock_command, "_supervise", supervise)
+    assert "LOCK_LOST" in Kvctl(node.endpoints[0]).error("lock", "late", "--", "true", exit_code=5)
 
 
 def test_an_interrupt_just_after_the_grant_releases(kv, monkeypatch):

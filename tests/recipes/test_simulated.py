@@ -128,6 +128,7 @@ def test_removed_waiters_never_hold(simulate):
                     await remove()  # one revision, in which the holder's event comes first
                     assert await holder.wait_lost(1)
                     assert {type(one) for one in await asyncio.gather(*waiters, return_exceptions=True)} == {LockLost}
+                    await holder.release()
             with pytest.raises(LockLost):
                 await holder.acquire()
 
@@ -151,6 +152,44 @@ def test_a_partition_ends_locks_but_not_registrations(simulate):
             await asyncio.sleep(5)
             assert registration.registered
             assert (await kv.get_record(registration.key)).create_revision > before.create_revision
+            await holder.release()
+
+
+@pytest.mark.parametrize("kind", [Lock, Election])
+@pytest.mark.parametrize("shared", [False, True])
+def test_leaving_a_block_reports_a_loss_that_the_holder_has_not_noticed(simulate, monkeypatch, kind, shared):
+    async def deaf(self, timeout=None):
+        await asyncio.Event().wait()
+
+    monkeypatch.setattr(Watch, "next", deaf)
+
+    @simulate
+    async def _(world, kv):
+        async with kv.lease(60) as lease:
+            contender = kind(kv, "a", lease=lease if shared else None)
+            with pytest.raises(LockLost, match="before the end of its block") as caught:
+                async with contender:
+                    assert await kv.delete(contender.key)
+                    assert not await contender.wait_lost(1)
+            assert caught.value.outcome == "unknown"
+            with pytest.raises(LookupError):
+                async with contender:
+                    await kv.delete(contender.key)
+                    raise LookupError
+            async with contender:
+                pass
+
+
+def test_leaving_a_block_reports_an_expired_lease_but_not_a_short_outage(simulate):
+    @simulate
+    async def _(world, kv):
+        async with Lock(kv, "a", 60):
+            outage = await started(partition(world, 20))
+        await outage
+        with pytest.raises(LockLost):
+            async with Lock(kv, "a", 2):
+                await partition(world, 5)
+        await asyncio.sleep(60)
 
 
 def test_elections_and_observers_continue_after_compaction(simulate, monkeypatch):

@@ -56,7 +56,7 @@ async def writing(target: Target, backend: Backend, url: str, rest: Rest | None 
 def _locked(target: Target, url: str, rest: Rest | None, file_url: str) -> Iterator[Callable[[], None]]:
     """Blocks. Each lock has its own client, so it survives neither its commit nor a replaced cluster."""
     from kvstore.client import SyncClient  # deferred, to keep startup fast
-    from kvstore.recipes import JoinTimeout, Lock, LockTimeout
+    from kvstore.recipes import JoinTimeout, Lock, LockLost, LockTimeout
 
     addresses = rest.addresses if rest else target.addresses
     target = replace(target.for_children(), keyspace=LOCK_KEYSPACE, addresses=addresses)
@@ -82,6 +82,10 @@ def _locked(target: Target, url: str, rest: Rest | None, file_url: str) -> Itera
                 raise StoreError(f"{file_url}: its lock in the cluster may have been lost")
 
         yield check
+        try:
+            stack.close()
+        except LockLost:
+            raise StoreError(f"{file_url}: its lock in the cluster may have been lost") from None
 
 
 async def _create_keyspace(target: Target) -> None:

@@ -117,7 +117,9 @@ async def _run(
             if received:
                 return None
             job = start({"KVSTORE_LOCK_TOKEN": str(held.token), "KVSTORE_FENCE": f"{held.token}:{quote(held.key)}"})
-            return await _supervise(held, job, interval)
+            code = await _supervise(held, job, interval)
+            await _verify(held)
+            return code
         except OSError as error:
             code = COMMAND_NOT_FOUND if isinstance(error, FileNotFoundError) else CANNOT_EXECUTE
             raise CommandFailed("CANNOT_RUN", failure.describe_os_error(error), exit_code=code) from None
@@ -141,11 +143,25 @@ async def _supervise(held: Lock[Client], job: Job, interval: float) -> int:
         await job.stop()
     code = job.ended.result()
     if held.lost or job.stopped:
-        raise CommandFailed("LOCK_LOST", "the lock was lost while the command ran", exit_code=failure.UNKNOWN)
+        raise _lost()
     if code is None:
         message = "the command was ended because a process that guards it died"
         raise CommandFailed("INTERRUPTED", message, exit_code=failure.UNKNOWN)
     return code
+
+
+async def _verify(held: Lock[Client]) -> None:
+    """Release the lock as the end of a block does, which finds a loss that no event has reported yet."""
+    from kvstore.recipes import LockLost
+
+    try:
+        await held.__aexit__()
+    except LockLost:
+        raise _lost() from None
+
+
+def _lost() -> CommandFailed:
+    return CommandFailed("LOCK_LOST", "the lock was lost while the command ran", exit_code=failure.UNKNOWN)
 
 
 async def _acquire(held: Lock[Client]) -> None:
