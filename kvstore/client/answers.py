@@ -5,7 +5,7 @@ import copy
 from dataclasses import dataclass
 from typing import Any, cast
 
-from kvstore.base.errors import KVError, Timeout
+from kvstore.base.errors import KVError, Locked, Overloaded, ReplicaStopped, Timeout, Unavailable
 from kvstore.client.dispatch.dispatcher import StaleAnswer
 from kvstore.operations import Found, Mismatch
 
@@ -53,6 +53,14 @@ def all_succeeded[T](results: list[T | KVError], *, writes: bool) -> list[T]:
     error.args, error.detail = (error.message,), results
     error.definite = cause.definite and (not writes or len(errors) == len(results))
     raise error
+
+
+def unsent_after(last: int | KVError) -> KVError | None:
+    """The result for the rest of a `put_many`, if the last result so far shows that the store does not respond."""
+    if isinstance(last, Locked | ReplicaStopped) or not isinstance(last, Unavailable | Timeout | Overloaded):
+        return None
+    kind = Overloaded if isinstance(last, Overloaded) else Unavailable
+    return kind(f"not sent, because earlier operations of the call failed: {last.message}", definite=True)
 
 
 def conflict_text(mismatch: Mismatch) -> str:

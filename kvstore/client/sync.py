@@ -21,7 +21,7 @@ from kvstore.base.ids import DEFAULT_KEYSPACE_NAME
 from kvstore.base.limits import SCAN_BYTES_MAX, SCAN_KEYS_MAX
 from kvstore.base.shards import Route
 from kvstore.base.time_corrections import Corrections
-from kvstore.client.answers import StaleRead, all_succeeded
+from kvstore.client.answers import StaleRead, all_succeeded, unsent_after
 from kvstore.client.batch import BatchOperation, BatchOperations
 from kvstore.client.blocking.direct import DirectSubmitter, complete
 from kvstore.client.blocking.loop_thread import SHUTTING_DOWN, LoopThread
@@ -361,12 +361,15 @@ class SyncClient:
         results: list[int | KVError] = []
         part: list[tuple[Key, Value]] = []
         size = 0
-        for key, value in pairs_of(items):
+        pairs = pairs_of(items)
+        for key, value in pairs:
             part.append((key, value))
             size += len(value)
             if len(part) == MANY_WINDOW or size > MANY_BYTES:
                 results += self._wait(self._client.put_many(part, ttl=ttl, return_exceptions=True, timeout=timeout))
                 part, size = [], 0
+                if (unsent := unsent_after(results[-1])) is not None:  # or an outage would take a timeout for each part
+                    results += [unsent for _ in pairs]
         results += self._wait(self._client.put_many(part, ttl=ttl, return_exceptions=True, timeout=timeout))
         return results if return_exceptions else all_succeeded(results, writes=True)
 

@@ -9,9 +9,9 @@ from typing import Any
 import pytest
 from yarl import URL
 
-from kvstore.client import Client, DeleteRange, Invalid, InvalidEndpoint, SyncClient
+from kvstore.client import Client, DeleteRange, Invalid, InvalidEndpoint, KVError, SyncClient
 from kvstore.client.connection import parse_address
-from tests.client.fake_cluster import Cluster
+from tests.client.fake_cluster import Act, Cluster
 from tests.client.hosting import served_in_a_thread
 
 Call = Callable[..., Any]
@@ -66,6 +66,15 @@ def test_a_failure_in_an_early_part_of_put_many_does_not_hide_the_rest(call: Cal
     with pytest.raises(Invalid, match="1 of 5 keys") as caught:
         call("put_many", ((key, "v") for key in ("", "a", "b", "c", "d")))
     assert caught.value.detail[1:] == [1, 2, 3, 4]
+
+
+def test_a_blocking_put_many_sends_no_further_part_in_an_outage(monkeypatch) -> None:
+    monkeypatch.setattr("kvstore.client.sync.MANY_WINDOW", 2)
+    cluster = Cluster(1)
+    cluster.script = lambda node, frame: Act.HANG
+    with served_in_a_thread(cluster) as addresses, SyncClient(addresses) as kv, pytest.raises(KVError) as caught:
+        kv.put_many(dict.fromkeys("abcde", "v"), timeout=0.05)
+    assert [error.message.startswith("not sent, because") for error in caught.value.detail] == [False] * 2 + [True] * 3
 
 
 def test_deleting_everything(call: Call) -> None:

@@ -84,9 +84,9 @@ async def test_a_lone_call_needs_no_flush_and_delays_no_other() -> None:
             assert await kv.get(KEYS[0]) == b"v"
         take_sent(cluster)
         async with asyncio.timeout(1.5 * ROUND_TRIP):
-            await kv.get_many(KEYS)
+            await asyncio.gather(*map(kv.get, KEYS))
         assert take_sent(cluster) == [Gets, Gets]
-        await kv.get_many(KEYS)
+        await asyncio.gather(*map(kv.get, KEYS))
         assert take_sent(cluster) == [Gets]
 
 
