@@ -52,8 +52,8 @@ KVCTL: Sections = {
         "workflows": ("coordination.workflows:workflows", "Start, inspect and control workflow runs."),
     },
     "Backup and transfer": {
-        "import": ("transfer.bulk:import_command", "Import keys from a file, an etcd snapshot or a live etcd."),
-        "export": ("transfer.bulk:export_command", "Export a keyspace or a range to a file."),
+        "import": ("transfer.imports:import_command", "Import keys from a file, an etcd snapshot or a live etcd."),
+        "export": ("transfer.export:export_command", "Export a keyspace or a range to a file."),
         "backup": ("backups.backup:backup", "Back up the cluster, or verify a backup."),
         "archive": ("backups.archive:archive", "Back up continuously, for restores to a point in time."),
         "restore": ("backups.restore:restore", "Restore a backup or an archive into empty or new keyspaces."),

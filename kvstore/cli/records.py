@@ -2,7 +2,7 @@
 
 In JSON a bytes field `key` is written as `"key"` where it is UTF-8 and as `"key_base64"` where not.
 
-Invariant: `decode_line(encode_line(key, value)) == (key, value)` for all bytes.
+Invariant: `decode_fields(parse_line(encode_line(key, value))) == (key, value)` for all bytes.
 Invariant: `readable` gives printable text without line breaks, and different bytes never look the same.
 Invariant: what `typed` gives can be given to a command as a key, and is the same key there (`data.KEY`).
 Invariant: a lone value is escaped only for a terminal (`print_value`). A listing always is, since it needs its line
@@ -54,11 +54,6 @@ def parse_line(line: bytes | str) -> dict[str, Any]:
     if not isinstance(fields, dict):
         raise BadLine('expected an object with "key" and "value"')
     return fields
-
-
-def decode_line(line: bytes | str) -> tuple[bytes, bytes]:
-    """One line of an import. Raises BadLine."""
-    return decode_fields(parse_line(line))
 
 
 def decode_fields(fields: dict[str, Any]) -> tuple[bytes, bytes]:

@@ -18,6 +18,7 @@ from kvstore.base.limits import KIB, MIB
 
 UNDECODABLE = "\udcff"
 RECORD_CHARS_MAX = 19 * MIB  # a value of 3 MiB takes 18 MiB when every byte is escaped
+RECORD_PARTS_MAX = 100_000  # JSON values or CSV cells; once parsed, each takes up to 100 bytes however short it is
 _SIGNATURE_BYTES = 20  # reaches the magic number of etcd's database; less than the shortest JSON record
 _ERROR_HANDLER = "kvstore.undecodable"
 _DECOMPRESSORS = {"gz": "gzip", "bz2": "bz2", "xz": "lzma"}  # the module for each type
@@ -89,6 +90,7 @@ class TextInput:
         self._failure: UnreadableInput | None = None
         self.compression: str | None = None  # known after the first read
         self._peeked: deque[str] = deque()
+        self._taken = 0  # characters of the first peeked line
         self._line = 1
 
     @property
@@ -96,9 +98,22 @@ class TextInput:
         """Bytes taken from the source, for the progress bar."""
         return self._raw.position if self._raw else 0
 
+    @property
+    def line(self) -> int:
+        """One more than the line ends that have been read or peeked at."""
+        return self._line
+
     def readline(self, limit: int | None = None) -> str:
         """The next line, or the next part of a very long one; empty at the end."""
-        return self._peeked.popleft() if self._peeked else self._read(limit or RECORD_CHARS_MAX)
+        limit = limit or RECORD_CHARS_MAX
+        if not self._peeked:
+            return self._read(limit)
+        part = self._peeked[0][self._taken : self._taken + limit]
+        self._taken += len(part)
+        if self._taken == len(self._peeked[0]):
+            self._peeked.popleft()
+            self._taken = 0
+        return part
 
     def peek_line(self) -> str:
         """Looks one more line ahead; `readline` returns it later."""

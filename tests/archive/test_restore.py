@@ -34,7 +34,7 @@ offline = samples.offline
 
 def hours_left(ctl, keyspace):
     rows = map(json.loads, ctl("export", "-", "--keyspace", keyspace).stdout.splitlines())
-    return {row["key"]: (row["value"], round(row.get("ttl_ms", 0) / HOUR_MS)) for row in rows}
+    return {row["key"]: (row["value"], round(row.get("ttl_ms", 0) / HOUR_MS)) for row in rows if "key" in row}
 
 
 @pytest.mark.medium

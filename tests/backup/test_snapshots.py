@@ -199,9 +199,7 @@ def test_a_backup_that_keeps_losing_its_snapshot_finishes_and_fails(bank, after_
 
 
 @pytest.mark.parametrize("fault", ["refused", "lost"])
-def test_an_export_without_its_snapshot_warns_and_keeps_every_key_and_lifetime(bank, monkeypatch, fault):
-    bank.kv.put("h", "1", ttl=600)
-    bank.kv.put("i", "1", lease=bank.kv.grant_lease(600))
+def test_an_export_without_its_snapshot_fails(bank, monkeypatch, fault):
     read = client_snapshot.Pages.read
 
     async def losing(pages):
@@ -217,11 +215,9 @@ def test_an_export_without_its_snapshot_warns_and_keeps_every_key_and_lifetime(b
         monkeypatch.setattr(client_snapshot.Pages, "read", losing)
     else:
         monkeypatch.setattr(client_snapshot, "_send", refusing)
-    result = bank.ctl("export", "-", "--keyspace", bank.name)
-    rows = [json.loads(line) for line in result.stdout.splitlines()]
-    assert result.stderr.count("consistent only per page") == 1
-    assert [row["key"].encode() for row in rows] == ACCOUNTS
-    assert [row["key"] for row in rows if row.get("ttl_ms", 0) > 300_000] == ["h", "i"]
+    result = bank.ctl("export", "-", "--keyspace", bank.name, exit_code=1)
+    assert {"lost": "COMPACTED", "refused": "DISK_FULL"}[fault] in result.stderr
+    assert ("export_count" in result.stdout, "error" in json.loads(result.stdout.splitlines()[-1])) == (False, True)
 
 
 def test_a_lock_that_was_not_held_throughout_is_taken_again(bank, monkeypatch):

@@ -17,6 +17,7 @@ from kvstore.cli.records import encode_line
 from kvstore.testing.local_cluster import ThreadedCluster
 from tests.backup.pieces import SOME_DATA, frames_of, header, stream_of
 from tests.cli.conftest import Kvctl
+from tests.cli.transfers import unmarked
 
 DAY_MS = 86_400_000
 FRAMES = frames_of(stream_of(header(), SOME_DATA))  # header, blocks of 3, 3 and 1 records, end
@@ -49,7 +50,7 @@ def test_ttls_long_keys_and_settings_are_restored(ctl):
     assert ctl.json("backup", "b.tar", "--only", "long")["expiring"] == lines.count(b"ttl_ms")
     assert "needs long keys" in ctl("restore", "b.tar", "--as", "default", exit_code=1).stderr
     ctl("restore", "b.tar", "--as", "copy")
-    assert in_days(ctl("export", "-", "--keyspace", "copy").stdout) == in_days(lines)
+    assert in_days(unmarked(ctl("export", "-", "--keyspace", "copy").stdout_bytes)) == in_days(lines)
     (row,) = [one for one in ctl.json("keyspaces") if one["name"] == "copy"]
     assert (row["long_keys"], row["history_seconds"], row["history_bytes"]) == (True, 3_600, 1 << 20)
     assert ctl.json("history", "a", "--keyspace", "copy")["changes"] == []

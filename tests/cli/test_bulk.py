@@ -21,13 +21,15 @@ import pytest
 from kvstore.base.errors import KVError, Overloaded, Timeout, TooLarge
 from kvstore.cli.progress import ProgressLine
 from kvstore.cli.records import encode_line
-from kvstore.cli.transfer import bulk
-from kvstore.cli.transfer.bulk import Import, Reader, put_all
+from kvstore.cli.transfer import bulk, export
+from kvstore.cli.transfer.bulk import Import, put_all
+from kvstore.cli.transfer.import_reader import CHUNK_LINES, Reader
 from kvstore.client import SyncClient
 from kvstore.operations import Item
 from kvstore.remote.failure import CommandFailed
 from kvstore.testing import ThreadedCluster
 from tests.cli.conftest import Kvctl, endpoints_of
+from tests.cli.transfers import unmarked
 
 
 def test_a_round_trip_of_any_bytes(ctl: Kvctl, tmp_path: Path) -> None:
@@ -40,15 +42,15 @@ def test_a_round_trip_of_any_bytes(ctl: Kvctl, tmp_path: Path) -> None:
     assert ctl("import", str(before)).stdout.startswith("imported 3,500 keys in ")
     reported = ctl.json("export", str(after))
     assert (reported["exported"], reported["file"]) == (3_500, str(after))
-    assert after.read_bytes() == b"".join(encode_line(key, pairs[key]) for key in sorted(pairs))
+    assert unmarked(after.read_bytes()) == b"".join(encode_line(key, pairs[key]) for key in sorted(pairs))
     assert not list(tmp_path.glob("*.part"))
 
 
 def test_standard_input_and_output_and_ranges(ctl: Kvctl) -> None:
     reported = ctl.json("import", "-", stdin=b'{"key": "a", "value": "1"}\n\n{"key": "b", "value_base64": "/w=="}')
     assert (reported["imported"], reported["bad_lines"]) == (2, 0)
-    assert ctl("export", "-").stdout_bytes == b'{"key":"a","value":"1"}\n{"key":"b","value_base64":"/w=="}\n'
-    assert ctl("export", "-", "--prefix", "a").stdout_bytes == b'{"key":"a","value":"1"}\n'
+    assert unmarked(ctl("export", "-").stdout_bytes) == b'{"key":"a","value":"1"}\n{"key":"b","value_base64":"/w=="}\n'
+    assert unmarked(ctl("export", "-", "--prefix", "a").stdout_bytes) == b'{"key":"a","value":"1"}\n'
     assert ctl("export", "--start", "b", "-").stderr.startswith("exported 1 key in ")
 
 
@@ -56,7 +58,7 @@ def test_standard_input_and_output_and_ranges(ctl: Kvctl) -> None:
 def test_a_large_value_makes_a_frame_of_its_own(ctl: Kvctl) -> None:
     lines = b"".join(encode_line(b"big%d" % number, b"x" * 1_000_000) for number in range(10))
     assert ctl.json("import", "-", stdin=lines)["imported"] == 10
-    assert ctl("export", "-").stdout_bytes == lines
+    assert unmarked(ctl("export", "-").stdout_bytes) == lines
 
 
 @pytest.mark.parametrize(
@@ -131,7 +133,7 @@ async def test_a_frame_that_fails_stops_the_import_at_its_first_line() -> None:
     assert caught.value.exit_code == 5
     assert caught.value.fields["next_line"] == 5_001
     assert caught.value.hint == "Importing a line again is safe; resume with --from-line 5001"
-    assert caught.value.fields["imported"] < client.taken <= (5 + bulk.FRAMES_MAX) * bulk.CHUNK_LINES
+    assert caught.value.fields["imported"] < client.taken <= (5 + bulk.FRAMES_MAX) * CHUNK_LINES
 
 
 class BusyClient:
@@ -187,7 +189,7 @@ async def test_an_import_waits_for_as_long_as_any_frame_makes_progress(monkeypat
     client = LimitedClient(period, batches)
     monkeypatch.setattr(bulk, "time", SimpleNamespace(monotonic=lambda: client.now))
     monkeypatch.setattr(bulk, "asyncio", SimpleNamespace(**vars(asyncio) | {"sleep": client.sleep}))
-    content = b"".join(encode_line(b"k%05d" % number, b"") for number in range(6 * bulk.CHUNK_LINES))
+    content = b"".join(encode_line(b"k%05d" % number, b"") for number in range(6 * CHUNK_LINES))
 
     async def at_once(read):
         return read()
@@ -196,7 +198,7 @@ async def test_an_import_waits_for_as_long_as_any_frame_makes_progress(monkeypat
     run = Import(client, ProgressLine("importing"), from_line=1)
     with contextlib.nullcontext() if batches == 6 else pytest.raises(CommandFailed, match="stalled"):
         await run.run(Reader(io.BytesIO(content), "f", 1, False))
-    assert run.keys == batches * bulk.CHUNK_LINES
+    assert run.keys == batches * CHUNK_LINES
     assert client.now < batches * period + period + 2 * bulk.PATIENCE_SECONDS
 
 
@@ -353,11 +355,13 @@ def test_an_export_that_fails_at_once_fails_the_import_but_an_empty_one_does_not
 
 
 def test_an_export_that_fails_midway_fails_the_import(ctl, monkeypatch):
-    async def one_key(*_):
+    async def two_keys(*_):
+        yield Item(b"0", b"1", 1, 1, 1), 0
         yield Item(b"a", b"1", 1, 1, 1), 0
         raise Timeout("no answer")
 
-    monkeypatch.setattr(bulk, "_timed_items", one_key)
+    monkeypatch.setattr(export, "_timed_items", two_keys)
+    monkeypatch.setattr(export, "WRITE_BYTES", 1)
     partial = ctl("export", "-", exit_code=1).stdout_bytes
-    for flags in ((), ("--skip-bad",)):
+    for flags in ((), ("--skip-bad",), ("--allow-partial",)):
         assert "stdin:2: the export that wrote" in ctl("import", "-", *flags, stdin=partial, exit_code=1).stderr

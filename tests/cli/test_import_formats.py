@@ -9,18 +9,17 @@ import json
 import lzma
 import random
 from pathlib import Path
-from typing import Any
 
 import pytest
 
 from kvstore.cli.records import encode_line
 from kvstore.cli.text_input import RECORD_CHARS_MAX
 from kvstore.cli.transfer import json_stream
-from kvstore.cli.transfer.bulk import Reader
-from kvstore.cli.transfer.import_formats import ImportOptions
+from kvstore.cli.transfer.import_reader import Reader
 from kvstore.remote.failure import CommandFailed
 from tests.cli.conftest import Kvctl
 from tests.cli.serve_process import running
+from tests.cli.transfers import lines, read, unmarked
 
 DATA = {"city": "Zürich", "#2": 'a,b;"c"|d\te', "007": ""}
 PAIRS = [(key.encode(), value.encode()) for key, value in DATA.items()]
@@ -38,10 +37,6 @@ def table(delimiter: str) -> str:
     return text.getvalue()
 
 
-def lines(records: list[Any], indent: int | None = None) -> str:
-    return "".join(json.dumps(record, ensure_ascii=False, indent=indent) + "\n" for record in records)
-
-
 ETCD = [{"key": b64(key), "create_revision": 2} | ({"value": b64(value)} if value else {}) for key, value in PAIRS]
 CONSUL = [{"key": key.decode(), "flags": 0, "value": b64(value)} for key, value in PAIRS]
 FILES = {
@@ -50,17 +45,13 @@ FILES = {
     "pretty": "// note\n" + lines(RECORDS, 2),
     "array": lines([RECORDS]),
     "pretty array": lines([RECORDS], 1),
-    "scan": lines([{"items": RECORDS, "more": False}]),
-    "etcd": lines([{"header": {"revision": 9}, "kvs": ETCD, "count": 12.5e30}, {"header": {}}]),
+    "export": lines([RECORDS[0] | {"export_start": True}, RECORDS[1], RECORDS[2] | {"export_count": 3}]),
+    "scan": lines([{"items": RECORDS, "more": False, "seconds": 12.5e30}]),
+    "etcd": lines([{"header": {"revision": 9}, "kvs": ETCD, "count": 3}, {"header": {}}]),
     "consul": lines([CONSUL], 4),
     "title": "sep=;\nCities\n\n" + table(";") + ";\n",
     **{f"csv {delimiter!r}": table(delimiter) for delimiter in ",;\t|"},
 }
-
-
-def read(data: bytes, *, skip_bad: bool = False, from_line: int = 1, **options: Any) -> list[tuple[bytes, bytes]]:
-    reader = Reader(io.BytesIO(data), "f", from_line, skip_bad, ImportOptions(**options))
-    return [pair for chunk in reader.chunks() for pair in chunk.pairs]
 
 
 @pytest.mark.parametrize("name", FILES)
@@ -75,7 +66,7 @@ def test_encodings_line_ends_and_compression(name: str) -> None:
 
 def test_documents_may_be_split_anywhere(monkeypatch: pytest.MonkeyPatch) -> None:
     padding = "[]\r\n" * 60  # more than format detection reads ahead
-    text = padding + (FILES["etcd"] + FILES["pretty"] + FILES["consul"]).replace("\n", "\r\n")
+    text = padding + (FILES["scan"] + FILES["pretty"] + FILES["export"]).replace("\n", "\r\n")
     for size in range(1, 60):
         monkeypatch.setattr(json_stream, "READ_CHARS", size)
         assert read(text.encode()) == PAIRS * 3
@@ -90,19 +81,6 @@ def test_a_single_line_dump_exceeds_the_record_limit_and_resumes_from_its_start(
     chunks = list(Reader(io.BytesIO(dump), "f", 1, False).chunks())
     assert [pair for chunk in chunks for pair in chunk.pairs] == pairs
     assert {(chunk.first, chunk.last + 1) for chunk in chunks} == {(1, 1)}
-
-
-@pytest.mark.parametrize(("form", "records"), [("etcd", ETCD), ("consul", CONSUL)])
-def test_ambiguous_records_warn_once(form: str, records: list[Any], capsys: pytest.CaptureFixture[str]) -> None:
-    assert read(lines(records[:2]).encode())[0][1] == base64.b64encode(PAIRS[0][1])
-    assert capsys.readouterr().err.count(f"--format {form}") == 1
-    assert read(lines(records).encode(), format=form) == PAIRS
-
-
-def test_lossy_dumps_warn(capsys: pytest.CaptureFixture[str]) -> None:
-    assert read(b'{"header":{},"kvs":[{"key":"YQ==","lease":7}],"more":true}') == [(b"a", b"")]
-    warnings = capsys.readouterr().err
-    assert all(cause in warnings for cause in ("leases", "--keys-only", "incomplete"))
 
 
 def test_csv_layouts() -> None:
@@ -157,7 +135,7 @@ def test_a_bad_first_line_is_skipped_as_one_line(capsys: pytest.CaptureFixture[s
 
 
 @pytest.mark.slow
-def test_mutated_files_only_raise_bad_input() -> None:
+def test_mutated_files_only_raise_their_own_errors() -> None:
     rng = random.Random(1)
     seeds = [text.encode(encoding) for text in FILES.values() for encoding in ("utf-8", "utf-16")]
     seeds += [gzip.compress(seeds[0], mtime=0), bz2.compress(seeds[0]), lzma.compress(seeds[0])]
@@ -171,7 +149,7 @@ def test_mutated_files_only_raise_bad_input() -> None:
             read(bytes(data), skip_bad=rng.random() < 0.5)
         except CommandFailed as failed:
             codes.add(failed.code)
-    assert codes == {"BAD_INPUT"}
+    assert codes == {"BAD_INPUT", "INCOMPLETE"}
 
 
 @pytest.mark.slow
@@ -185,7 +163,7 @@ def test_the_value_limit_of_the_cluster_rejects_single_lines(tmp_path: Path, lim
         assert (error["error"], error["line"], error["next_line"], error["imported"]) == ("TOO_LARGE", 2, 2, 2)
         ctl("delete-range", "--all", "--yes")
         assert ctl("import", "-", "--skip-bad", stdin=data, exit_code=1).stderr.startswith("stdin:2: skipped: key b")
-        assert ctl("export", "-").stdout_bytes == first + last
+        assert unmarked(ctl("export", "-").stdout_bytes) == first + last
 
 
 @pytest.mark.parametrize(

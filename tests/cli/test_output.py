@@ -13,7 +13,7 @@ import pytest
 
 from tests.cli.conftest import Kvctl
 
-LINE = b'{"key":"a","value":"1"}\n'
+LINE = b'{"key":"a","value":"1","export_start":true,"export_count":1}\n'
 
 
 def test_export_compresses_by_suffix(ctl: Kvctl, tmp_path: Path) -> None:

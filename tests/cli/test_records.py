@@ -6,8 +6,12 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from kvstore.cli.keys.data import KEY
-from kvstore.cli.records import BadLine, decode_line, encode_line, field, readable, shortened, typed
+from kvstore.cli.records import BadLine, decode_fields, encode_line, field, parse_line, readable, shortened, typed
 from kvstore.remote.shard_routes import field_bytes
+
+
+def decode_line(line):
+    return decode_fields(parse_line(line))
 
 
 @given(st.binary(), st.binary())

@@ -55,9 +55,3 @@ def test_import_and_export_keep_ttls(ctl):
         content = ctl("export", "-").stdout_bytes
         assert [round(json.loads(line).get("ttl_ms", 0) / 3_600_000) for line in content.splitlines()] == [1, 0, 2]
         ctl("delete-range", "--all", "--yes")
-
-
-@pytest.mark.parametrize("content", [b"key,value,TTL\na,1,300\n", b'{"key": "a", "value": "1", "ttl": 300}'])
-def test_a_field_called_ttl_only_causes_a_warning(ctl, content):
-    assert "ttl_ms" in ctl("import", "-", stdin=content).stderr
-    assert ctl.json("ttl", "a")["ttl"] is None

@@ -68,7 +68,9 @@ def test_an_interrupted_copy_of_a_changing_etcd(cluster, ctl, real_etcd, source,
     assert "continue with --resume" in ctl.error(*command, exit_code=1)
     assert "already has keys" in ctl.error(*command, exit_code=1)
     assert "no import from" in ctl.error(*command, "--resume", "--prefix", "k", exit_code=1)
-    done = ctl.json(*command, "--resume")
+    assert f"STALE: etcd has changed since revision {revision}" in ctl.error(*command, "--resume", exit_code=1)
+    assert [row["name"] for row in ctl.json("keyspaces") if row.get("restoring")] == ["etcd"]
+    done = ctl.json(*command, "--resume", "--allow-stale")
     assert (done["imported"], done["leases"], done["revision"]) == (100, 3, revision)
     assert done["source_revision"] > revision
     assert "already complete" in ctl.error(*command, "--resume", exit_code=1)
@@ -89,11 +91,21 @@ def test_a_prefix_with_oversized_pages_and_a_lease_that_ends(cluster, ctl, real_
     source.call("Put", key=b"k/15", lease=lease)
     monkeypatch.setattr(etcd_source, "RESPONSE_BYTES_MAX", 3_000)
     before_pages(monkeypatch, lambda: source.call("LeaseRevoke", ID=lease))
-    done = ctl.json("import", "--from-etcd", real_etcd, "--prefix", "k/1", "--keyspace", "part")
+    done = ctl.json("import", "--from-etcd", real_etcd, "--prefix", "k/1", "--keyspace", "part", "--allow-stale")
     assert (done["imported"], done["leases"]) == (10, 1)
     with cluster.sync_client(keyspace="part") as client, client.watch(prefix="k/") as events:
         assert client.get("k/15") is None or next(iter(events)).key == b"k/15"
         assert client.count() == 9
+
+
+@pytest.mark.parametrize("change", ["put", "delete", "elsewhere"])
+def test_only_a_change_within_the_prefix_makes_its_copy_stale(ctl, real_etcd, source, monkeypatch, change):
+    for key in (b"p/1", b"p/2"):
+        source.call("Put", key=key)
+    method, key = "DeleteRange" if change == "delete" else "Put", b"q" if change == "elsewhere" else b"p/2"
+    before_pages(monkeypatch, lambda: source.call(method, key=key))
+    result = ctl("import", "--from-etcd", real_etcd, "--prefix", "p/", "--keyspace", change, exit_code=None)
+    assert (result.exit_code, "STALE" in result.stderr) == ((0, False) if change == "elsewhere" else (1, True))
 
 
 def test_errors_name_their_cause(ctl, real_etcd, source, monkeypatch):
@@ -139,6 +151,8 @@ def test_a_source_with_a_password_and_a_token_that_expires(ctl, tmp_path, monkey
     [
         ("", "Missing argument"),
         ("- --resume", "needs --from-etcd"),
+        ("- --allow-stale", "needs --from-etcd"),
+        ("--allow-partial --from-etcd {}", "cannot be combined"),
         ("file --from-etcd {}", "cannot be combined"),
         ("--from-etcd http://ann:secret@{}", "without a user"),
         ("--from-etcd {} --etcd-user ann", "needs a password"),

@@ -115,7 +115,7 @@ def test_a_checkpointed_lease_starts_with_its_remaining_time(cluster, ctl, saved
     """etcd's first checkpoint takes five minutes, so one is written over a TTL of the same length."""
     data = saved.snapshot.read_bytes()[: -pages.HASH_BYTES]
     data = data.replace(b"\x08\x05\x10\x80\x80\x80\x80\x01", b"\x08\x05\x10\x90\x1c\x18\xac\x02")
-    ctl("import", written(tmp_path, data), "--keyspace", "checkpoint")
+    ctl("import", written(tmp_path, data), "--keyspace", "checkpoint", "--allow-stale")
     with cluster.sync_client(keyspace="checkpoint") as client:
         lease = client.lease_info(5)
     assert (lease.ttl, lease.remaining <= 300) == (3_600, True)
@@ -133,10 +133,15 @@ def test_other_forms_of_the_file(cluster, ctl, saved, tmp_path, form):
         data[start : start + 80] = older[::-1]
     elif form == "xz":
         data = lzma.compress(data, preset=0)
-    result = ctl("import", "-" if form == "stdin" else written(tmp_path, data), "--keyspace", form, stdin=bytes(data))
+    command = "import", "-" if form == "stdin" else written(tmp_path, data), "--keyspace", form
+    if form not in ("stdin", "xz"):
+        assert re.search(
+            f"STALE: .*{'no checksum' if form == 'member' else 'meta page'}", ctl.error(*command, exit_code=1)
+        )
+        assert form not in [row["name"] for row in ctl.json("keyspaces")]
+        command += ("--allow-stale",)
+    ctl(*command, stdin=bytes(data))
     assert records(cluster, form) == expected_records(saved)
-    assert ("meta page" in result.stderr) == form.startswith("torn")
-    assert ("no checksum" in result.stderr) == (form not in ("stdin", "xz"))
 
 
 def test_a_restored_file_with_a_raised_revision(cluster, ctl, saved, tmp_path):
@@ -144,7 +149,7 @@ def test_a_restored_file_with_a_raised_revision(cluster, ctl, saved, tmp_path):
     run(
         "etcdutl", "snapshot", "restore", saved.snapshot, "--data-dir", folder, "--bump-revision=99", "--mark-compacted"
     )
-    done = ctl.json("import", str(folder / "member/snap/db"), "--keyspace", "raised")
+    done = ctl.json("import", str(folder / "member/snap/db"), "--keyspace", "raised", "--allow-stale")
     assert done["revision"] == saved.expected.header.revision + 99
     assert records(cluster, "raised") == expected_records(saved)
 
@@ -169,7 +174,7 @@ def test_an_interrupted_import_is_marked_until_it_is_run_again(cluster, ctl, sav
     assert "part" in restoring(ctl)
     assert "import into keyspace part has not finished" in ctl("doctor", exit_code=None).stdout
     assert "keys may be missing: part" in ctl("backup", str(tmp_path / "half"), "--only", "part").stderr
-    refusal = ctl("import", str(saved.member), *command[2:], exit_code=1).stderr
+    refusal = ctl("import", str(saved.member), *command[2:], "--allow-stale", exit_code=1).stderr
     assert "already has keys" in refusal
     assert "unfinished import" in refusal
     assert ctl.json(*command)["leases"] == 1
@@ -197,7 +202,7 @@ def test_limits_are_checked_first_and_can_be_skipped(cluster, ctl, saved, monkey
 
 def test_a_key_whose_lease_is_missing_is_kept(cluster, ctl, saved, tmp_path):
     data = saved.snapshot.read_bytes()[: -pages.HASH_BYTES].replace(bytes(100) + b"\x30\x04", bytes(100) + b"\x30\x09")
-    result = ctl("import", written(tmp_path, data), "--keyspace", "orphan")
+    result = ctl("import", written(tmp_path, data), "--keyspace", "orphan", "--allow-stale")
     assert "the leases of 1 key are missing" in result.stderr
     assert " 3 leases " in result.stdout
     assert records(cluster, "orphan") == expected_records(saved)
@@ -206,6 +211,7 @@ def test_a_key_whose_lease_is_missing_is_kept(cluster, ctl, saved, tmp_path):
 def test_unsuitable_targets_and_options(ctl, saved):
     ctl("keyspaces", "create", "plain")
     assert "not an etcd keyspace" in ctl.error("import", str(saved.snapshot), "--keyspace", "plain", exit_code=1)
+    assert "not an etcd keyspace" in ctl.error("--keyspace", "default", "import", str(saved.snapshot), exit_code=1)
     assert "do not apply" in ctl("import", str(saved.snapshot), "--from-line", "2", exit_code=2).stderr
 
 

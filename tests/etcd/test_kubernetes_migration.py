@@ -140,7 +140,7 @@ def move_in(operator):
         assert f"/registry/configmaps/{NAMESPACE}/in-etcd" in operator.run(f"{verify.strip()} || true")
         operator.run(by_snapshot)
         assert operator.run(verify) == ""
-        operator.run(live.replace("k8s", "rehearsal"))
+        operator.run(live.replace("k8s", "rehearsal").strip() + " --allow-stale")  # a lease may end meanwhile
         assert operator.run("kvctl --keyspace rehearsal export -").count("/in-etcd") == len(FIELDS)
     return state
 

@@ -1,4 +1,4 @@
 """`kvctl import` and `kvctl export`: keys to and from files, and from etcd or its snapshots.
 
-Read first: bulk, then import_formats.
+Read first: imports, then import_formats and bulk.
 """

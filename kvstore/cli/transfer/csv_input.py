@@ -8,13 +8,16 @@ import csv
 import re
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass
+from itertools import islice
 
 from kvstore.base.decoding import BOM
+from kvstore.base.limits import MIB
 from kvstore.cli.records import BadLine
-from kvstore.cli.text_input import RECORD_CHARS_MAX, TextInput, UnreadableInput
+from kvstore.cli.text_input import RECORD_CHARS_MAX, RECORD_PARTS_MAX, TextInput, UnreadableInput
+from kvstore.cli.transfer.other_fields import PAIR_FIELDS, STORED_FIELDS, meaning_of
 
 _DELIMITERS = ",;\t|"
-_FIELDS = ("key", "value", "key_base64", "value_base64")
+_HEADER_CHARS_MAX = 1 * MIB  # of a line that is searched for the header or the separator
 _TTL_COLUMN = re.compile(r"ttl[\W_]*ms[)\]]?")  # such as "TTL (ms)"
 
 
@@ -29,14 +32,14 @@ class Layout:
 def _cells(line: str, delimiter: str) -> list[str]:
     csv.field_size_limit(RECORD_CHARS_MAX)
     try:
-        return next(csv.reader([line.lstrip(BOM)], delimiter=delimiter, skipinitialspace=True), [])
+        return next(csv.reader([line[:_HEADER_CHARS_MAX].lstrip(BOM)], delimiter=delimiter, skipinitialspace=True), [])
     except csv.Error:
         return []
 
 
 def _column(cell: str) -> str:
     name = cell.strip().lower()
-    return "ttl_ms" if _TTL_COLUMN.fullmatch(name) else name
+    return "ttl_ms" if _TTL_COLUMN.fullmatch(name) else name if name in STORED_FIELDS else cell.strip()
 
 
 def find_header(head: Sequence[str], delimiter: str | None) -> Layout | None:
@@ -44,7 +47,7 @@ def find_header(head: Sequence[str], delimiter: str | None) -> Layout | None:
     for number, line in enumerate(head, 1):
         for candidate in delimiter or _DELIMITERS:
             columns = tuple(_column(cell) for cell in _cells(line, candidate))
-            names = sorted(name.removesuffix("_base64") for name in columns if name in _FIELDS)
+            names = sorted(name.removesuffix("_base64") for name in columns if name in PAIR_FIELDS)
             if names == ["key", "value"]:
                 if columns.count("ttl_ms") > 1:
                     raise UnreadableInput(number, "the CSV header has more than one ttl_ms column")
@@ -69,29 +72,44 @@ def rows(
     for number in range(1, layout.header_line + 1):
         if text.readline().strip() and number < layout.header_line:
             warn(number, f"ignoring the text above the CSV header on line {layout.header_line}")
-    start, size = layout.header_line + 1, 0
+    start, size, cells_seen = layout.header_line + 1, 0, 0
+    kept = [(index, name) for index, name in enumerate(layout.columns) if name in STORED_FIELDS or meaning_of(name)]
 
     def lines() -> Iterator[str]:
-        nonlocal size
+        nonlocal size, cells_seen
         while line := text.readline():
             starts_row = size == 0
             size += len(line)
             if size >= RECORD_CHARS_MAX:
                 raise UnreadableInput(start, f"the row is longer than {RECORD_CHARS_MAX} bytes; is a quote missing?")
-            yield line.lstrip(BOM) if starts_row else line
+            line = line.lstrip(BOM) if starts_row else line
+            if size > RECORD_PARTS_MAX:  # a row goes on in the next line only inside quotes
+                cells_seen += _separators(line if starts_row else '"' + line, layout)
+                if cells_seen > RECORD_PARTS_MAX:
+                    raise UnreadableInput(start, f"the row has more than {RECORD_PARTS_MAX:,} cells; check the quotes")
+            yield line
 
     csv.field_size_limit(RECORD_CHARS_MAX)
     reader = csv.reader(lines(), delimiter=layout.delimiter, skipinitialspace=layout.padded, strict=True)
     try:
         for cells in reader:
             if any(cell.strip(" \t\x1a") for cell in cells):
-                yield start, _fields(cells, layout, start, warn)
-            start, size = layout.header_line + reader.line_num + 1, 0
+                yield start, _fields(cells, layout, kept, start, warn)
+            start, size, cells_seen = layout.header_line + reader.line_num + 1, 0, 0
     except csv.Error as error:
         raise UnreadableInput(start, f"CSV is malformed: {error}; check the quotes") from None
 
 
-def _fields(cells: list[str], layout: Layout, line: int, warn: Callable[[int, str], None]) -> dict[str, str] | BadLine:
+def _separators(line: str, layout: Layout) -> int:
+    """Counts those outside quotes, up to one more than RECORD_PARTS_MAX."""
+    separator, padding = re.escape(layout.delimiter), " *+" if layout.padded else ""
+    cells = re.finditer(rf'{padding}(?:"(?:[^"]++|"")*+"?)?[^{separator}]*+({separator})?', line)
+    return sum(cell.start(1) >= 0 for cell in islice(cells, RECORD_PARTS_MAX + 1))
+
+
+def _fields(
+    cells: list[str], layout: Layout, kept: list[tuple[int, str]], line: int, warn: Callable[[int, str], None]
+) -> dict[str, str] | BadLine:
     if len(cells) != len(layout.columns):
         if cells[0].startswith("```"):
             return BadLine("this line is a Markdown code fence; remove it")
@@ -99,9 +117,11 @@ def _fields(cells: list[str], layout: Layout, line: int, warn: Callable[[int, st
         return BadLine(
             f"expected {len(layout.columns)} fields separated by {layout.delimiter!r}, found {len(cells)}{advice}"
         )
-    if layout.header_line and all(_column(cell) == name for cell, name in zip(cells, layout.columns, strict=True)):
+    if layout.header_line and all(
+        _column(cell).lower() == name.lower() for cell, name in zip(cells, layout.columns, strict=True)
+    ):
         return BadLine("the CSV header is repeated")
-    fields = {name: cell for name, cell in zip(layout.columns, cells, strict=True) if name in _FIELDS or "ttl" in name}
-    if any(cell != cell.strip(" \t\xa0") for name, cell in fields.items() if name in _FIELDS):
+    fields = {name: cells[index] for index, name in kept if cells[index] or name in PAIR_FIELDS}
+    if any(cell != cell.strip(" \t\xa0") for name, cell in fields.items() if name in PAIR_FIELDS):
         warn(line, "a key or value starts or ends with a space, which is stored too")
     return fields

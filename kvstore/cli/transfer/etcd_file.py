@@ -62,10 +62,11 @@ def is_database(text: TextInput, source: io.BufferedIOBase) -> bool:
 class FileSource:
     """Has the methods of EtcdSource, for one revision and prefix. They raise CommandFailed."""
 
-    def __init__(self, name: str, prefix: bytes, *, skip_bad: bool) -> None:
+    def __init__(self, name: str, prefix: bytes, *, skip_bad: bool, allow_stale: bool) -> None:
         self._name = name
         self._prefix = prefix
         self._skip_bad = skip_bad
+        self._allow_stale = allow_stale
         self._resources = contextlib.ExitStack()
         self._latest = self._resources.enter_context(contextlib.closing(Scratch(list[Row])))  # in key order
         self._keys = 0
@@ -88,6 +89,7 @@ class FileSource:
                         self._latest.write(block)
             finally:
                 database.check_unchanged()  # which explains any other failure
+        self._check_current()
         self._header = Header(contents.revision, int.from_bytes(digest))  # so that only the same file resumes
 
     @contextlib.contextmanager
@@ -146,6 +148,15 @@ class FileSource:
             )
             progress.advance(keys=len(found), position=0)
 
+    def _check_current(self) -> None:
+        if self._allow_stale or (self._database.has_checksum and not self._database.torn):
+            return
+        cause = "has no checksum, like a member's file, which lacks the writes that are only in etcd's log"
+        if self._database.torn:
+            cause = "has a damaged meta page, so etcd's last writes may be missing"
+        hint = "import a file from etcdctl snapshot save, or accept this one with --allow-stale"
+        raise CommandFailed("STALE", f"{self._name} {cause}", hint=hint)
+
     def _check_limits(self) -> None:
         leases = self._contents.leases
         for what, found, limit in (
@@ -192,10 +203,6 @@ class FileSource:
 
     def warn(self) -> None:
         users, roles = self._contents.entries[USERS_BUCKET], self._contents.entries[ROLES_BUCKET]
-        if not self._database.has_checksum:
-            warn(f"{self._name} has no checksum, and a member's file lacks writes that are only in its log")
-        if self._database.torn:
-            warn(f"a meta page of {self._name} is damaged, so etcd's last writes may be missing")
         if self._orphans:
             warn(f"the leases of {counted(self._orphans, 'key')} are missing; as in etcd, they never expire")
         if users or roles:
@@ -233,6 +240,10 @@ class FileSource:
             self._database.check_unchanged()
         yield Page(self._header, keys)
 
+    async def has_changed(self, start: bytes, end: bytes, revision: int) -> bool:
+        """Never: reading a page has checked that."""
+        return False
+
     async def lease_ids(self) -> list[int]:
         return self._contents.leases.ids.tolist()
 
@@ -259,11 +270,11 @@ class FileSource:
 
 @contextlib.asynccontextmanager
 async def open_file(
-    name: str, text: TextInput, source: io.BufferedIOBase, prefix: bytes, *, skip_bad: bool
+    name: str, text: TextInput, source: io.BufferedIOBase, prefix: bytes, *, skip_bad: bool, allow_stale: bool
 ) -> AsyncIterator[FileSource]:
     """Raises CommandFailed."""
     async with contextlib.AsyncExitStack() as stack:
-        file = FileSource(name, prefix, skip_bad=skip_bad)
+        file = FileSource(name, prefix, skip_bad=skip_bad, allow_stale=allow_stale)
         stack.push_async_callback(file.close)
         with ProgressLine("checking", unit="changes") as progress:  # here, so that Ctrl-C restores the terminal
             await in_daemon_thread(lambda: file.load(text, source, progress))

@@ -90,6 +90,7 @@ def etcd_options(function: Callable[..., Any]) -> Callable[..., Any]:
         click.option("--from-etcd", metavar="URL", callback=_endpoint, help="Copy a live etcd instead of a file."),
         click.option("--prefix", type=KEY, metavar="TEXT", help="Copy only etcd's keys with this prefix."),
         click.option("--resume", is_flag=True, help="Continue an interrupted import from etcd."),
+        click.option("--allow-stale", is_flag=True, help="Accept a copy that may lack etcd's latest writes."),
         click.option("--etcd-user", metavar="NAME", help="The etcd user. Turns TLS on beyond loopback."),
         click.option("--etcd-password-file", type=file, help="That user's password. [KVCTL_ETCD_PASSWORD]"),
         click.option("--etcd-ca-file", type=file, help="CA certificate that verifies etcd."),

@@ -113,6 +113,15 @@ class EtcdSource:
         self._page_keys = max(1, min(PAGE_KEYS_MAX, 4 * self._page_keys, len(page.kvs) * PAGE_BYTES // size))
         return page
 
+    async def has_changed(self, start: bytes, end: bytes, revision: int) -> bool:
+        """Whether a key of the range has been written or deleted after `revision`."""
+        now = await self.count(start, end)
+        if now.header.revision == revision or not (start or end):
+            return now.header.revision != revision
+        newer = {"min_mod_revision": str(revision + 1), "keys_only": True, "limit": 1}
+        page = await self._call("kv/range", _range(start, end, 0) | newer, Page)
+        return bool(page.kvs) or now.count != (await self.count(start, end, revision)).count
+
     async def lease_ids(self) -> list[int]:
         return [one.id for one in (await self._call("lease/leases", {}, _Leases)).leases]
 

@@ -1,8 +1,8 @@
 """Detects the format of an import and turns its records into keys and values.
 
-Invariant: "key" and "value" are decoded from base64 only if --format says so or the whole document has the shape of an
-           etcd or Consul dump. A single record is ambiguous (`kvctl get -o json` has etcd's fields, in plain text), so
-           it is stored as written, with a warning.
+Invariant: a file has one format, which --format or its first record gives. A record of another format is a bad one.
+Invariant: "key" and "value" are decoded from base64 only if --format says so, or in a whole etcd or Consul dump. A
+           record that is cut out of one is also valid as plain text, so it needs --format.
 """
 
 import json
@@ -12,18 +12,33 @@ from dataclasses import dataclass
 from typing import Any, NamedTuple
 
 from kvstore.base.decoding import BOM
-from kvstore.cli.records import EXPORT_FAILED, BadLine, decode_fields, decode_line, from_base64, parse_line, ttl_ms_of
+from kvstore.base.limits import MIB
+from kvstore.base.text import counted
+from kvstore.cli.records import EXPORT_FAILED, BadLine, decode_fields, from_base64, parse_line, ttl_ms_of
 from kvstore.cli.text_input import RECORD_CHARS_MAX, TextInput, UnreadableInput
 from kvstore.cli.transfer import csv_input
-from kvstore.cli.transfer.json_stream import ARRAY, ETCD_LIST, JsonStream
+from kvstore.cli.transfer.completeness import Completeness, IncompleteInput
+from kvstore.cli.transfer.json_stream import (
+    ARRAY,
+    ETCD_LIST,
+    SCAN_LIST,
+    TOO_MANY_PARTS,
+    JsonStream,
+    ListEnd,
+    is_crowded,
+)
+from kvstore.cli.transfer.other_fields import CONSUL_FIELDS, check_other_fields
 
 FORMATS = ("auto", "json", "csv", "etcd", "consul")
+HELD_RECORDS_MAX = 1_000  # at the start of an etcd dump, until one has a value
+_HELD_BYTES_MAX = 4 * MIB  # of their keys
 _HEAD_LINES = 50
 _PADDING = f" \t\r\n\v\f\x1a{BOM}"  # DOS tools end a file with 0x1A; concatenated files have a BOM in the middle
 _COMMENTS = ("#", "//")
-_DOCUMENT = re.compile(r'\[\s*(\{|\]|\Z)|\{\s*("count":\s*\d+,\s*)?"(header|kvs|items)"\s*:\s*[\[{]|\{\n(?!\{)')
-_CONSUL_FIELDS = {"key", "flags", "value"}
-_TTL_NAME = re.compile(r"\s*ttl.{0,20}", re.IGNORECASE)
+_DOCUMENT = re.compile(
+    r'\[\s*(\{|\]|\Z)|\{\s*("(count|more|cursor)":\s*[^\s,]++,\s*){0,3}"(header|kvs|items)"\s*:\s*[\[{]|\{\n(?!\{)'
+)
+_KVCTL_FIELDS = ["key", "value", "mod_revision", "create_revision", "version"]  # etcd has them in another order
 _CSV_ADVICE = "CSV needs a header row with the columns key and value, or --no-header"
 
 
@@ -36,6 +51,9 @@ class ImportOptions:
     encoding: str | None = None
     delimiter: str | None = None
     no_header: bool = False
+    ignore_field: tuple[str, ...] = ()
+    allow_partial: bool = False
+    allow_empty_values: bool = False
 
 
 class Record(NamedTuple):
@@ -43,6 +61,15 @@ class Record(NamedTuple):
     content: Pair | BadLine
     ordinal: int = 0  # its number in a JSON document, where records can share a line; otherwise 0
     ttl_ms: int = 0
+
+
+class _Entry(NamedTuple):
+    """A record before its fields are read."""
+
+    line: int
+    fields: Any  # any JSON value, a BadLine, or the ListEnd that follows a list's records
+    container: str = ""
+    ordinal: int = 0
 
 
 class RecordParser:
@@ -53,20 +80,43 @@ class RecordParser:
         self._options = options
         self._report = warn
         self._warned: set[str] = set()
+        self._ignored = {name.strip().lower() for name in options.ignore_field}
+        self._format = options.format  # "auto" until the first record
+        self._plain: set[str] = set()  # formats whose fields a record had, but without base64
+        self._has_header = False
+        self._has_values = options.allow_empty_values  # in the current etcd dump
+        self._held: list[Record] = []
 
     def records(self) -> Iterator[Record]:
         """Raises UnreadableInput."""
+        completeness, is_blank = Completeness(allow_partial=self._options.allow_partial), True
+        for line, fields, container, ordinal in self._entries():
+            is_blank = False
+            if isinstance(fields, ListEnd):
+                completeness.end_list(line, fields.records, fields.beside)
+                yield from self._end_dump()
+            elif completeness.add(line, fields):
+                try:
+                    record = self._record(line, fields, container, ordinal)
+                except BadLine as error:
+                    record = Record(line, error, ordinal)
+                if self._format == "etcd":
+                    yield from self._once_a_value_is_seen(record, isinstance(fields, dict) and "value" in fields)
+                else:
+                    yield record
+        yield from self._end_dump()
+        completeness.end(is_blank=is_blank and not self._has_header)
+
+    def _entries(self) -> Iterator[_Entry]:
         options = self._options
         head = self._head()
         content = "\n".join(filter(None, map(_content, head)))
-        if not head:
-            self._warn(1, "the input is empty")
         is_csv = options.format == "csv" or options.no_header or options.delimiter is not None
         if is_csv or (options.format == "auto" and not content.startswith(("{", "["))):
             find_layout = csv_input.headerless if options.no_header else csv_input.find_header
             if layout := find_layout(head, options.delimiter):
-                rows = csv_input.rows(self._text, layout, self._warn)
-                return (self._record(line, fields) for line, fields in rows)
+                self._format, self._has_header = "csv", layout.header_line > 0
+                return (_Entry(*row) for row in csv_input.rows(self._text, layout, self._warn))
             if is_csv and content:
                 raise UnreadableInput(1, _CSV_ADVICE)
         return self._document() if _is_document(content) else self._lines()
@@ -80,81 +130,117 @@ class RecordParser:
                 break
         return head
 
-    def _lines(self) -> Iterator[Record]:
+    def _lines(self) -> Iterator[_Entry]:
         number = 0
         while line := self._text.readline():
             number += 1
             if len(line) >= RECORD_CHARS_MAX:
-                yield Record(number, BadLine(f"longer than {RECORD_CHARS_MAX} bytes"))
+                yield _Entry(number, BadLine(f"longer than {RECORD_CHARS_MAX} bytes"))
                 while line and not line.endswith(("\n", "\r")):
                     line = self._text.readline()
             elif line := _content(line):
                 if line == EXPORT_FAILED:
-                    raise UnreadableInput(number, "the export that wrote this input failed here; repeat it")
+                    raise IncompleteInput(number, "the export that wrote this input failed here", "repeat the export")
                 try:
-                    yield self._record(number, parse_line(line))
+                    yield _Entry(number, _parse(line))
                 except BadLine as error:
-                    yield Record(number, _explained(error, line, number))
+                    yield _Entry(number, _explained(error, line, number))
 
-    def _document(self) -> Iterator[Record]:
-        for ordinal, (line, container, fields) in enumerate(JsonStream(self._text, self._warn).records(), 1):
-            yield self._record(line, fields, container, ordinal)
+    def _document(self) -> Iterator[_Entry]:
+        ordinal = 0
+        for line, container, fields in JsonStream(self._text).records():
+            ordinal += not isinstance(fields, ListEnd)
+            yield _Entry(line, fields, container, ordinal)
 
-    def _record(self, line: int, fields: Any, container: str = "", ordinal: int = 0) -> Record:
-        content = self._convert(line, fields, container)
-        if isinstance(content, BadLine) or len(fields) <= 2:
-            return Record(line, content, ordinal)
-        # A field called "ttl" has no known unit and may be the user's own data, as in DNS records.
-        if "ttl_ms" not in fields and any(map(_TTL_NAME.fullmatch, fields)):
-            self._warn(line, "a field looks like a TTL but is ignored; keys expire only with ttl_ms, in milliseconds")
-        try:
-            return Record(line, content, ordinal, ttl_ms_of(fields))
-        except BadLine as error:
-            return Record(line, error, ordinal)
-
-    def _convert(self, line: int, fields: Any, container: str) -> Pair | BadLine:
+    def _record(self, line: int, fields: Any, container: str, ordinal: int) -> Record:
+        """Raises BadLine."""
         if not isinstance(fields, dict):
-            return fields if isinstance(fields, BadLine) else BadLine('expected an object with "key" and "value"')
-        form = self._options.format
-        if form == "auto" and (container or len(fields) > 2):
-            form = self._detect(line, fields, container)
-        try:
-            if form == "etcd":
-                return self._etcd(line, fields)
-            return self._consul(line, fields) if form == "consul" else decode_fields(fields)
-        except BadLine as error:
-            return BadLine(f"{error} (read as --format {form})") if form in ("etcd", "consul") else error
+            raise fields if isinstance(fields, BadLine) else BadLine('expected an object with "key" and "value"')
+        if self._options.format == "auto" and self._format != "csv":
+            self._detect(fields, container)
+        if self._format in ("etcd", "consul"):
+            pair = _decode_dumped(fields, self._format)
+        else:
+            pair = decode_fields(fields)
+            if len(fields) == 2:
+                return Record(line, pair, ordinal)
+        if self._ignored:
+            fields = {name: value for name, value in fields.items() if name.strip().lower() not in self._ignored}
+        ttl_ms = ttl_ms_of(fields)
+        check_other_fields(fields, is_consul=self._format == "consul", has_ttl=ttl_ms > 0)
+        return Record(line, pair, ordinal, ttl_ms)
 
-    def _detect(self, line: int, fields: dict[str, Any], container: str) -> str:
-        if container == ETCD_LIST:
-            return "etcd"
-        if type(fields.get("flags")) is int and fields.keys() - {"namespace", "partition"} == _CONSUL_FIELDS:
-            if container == ARRAY:
-                return "consul"
-            if _is_base64(fields["value"]):
-                self._warn(line, "this looks like a Consul record; its base64 is only decoded with --format consul")
-        elif "create_revision" in fields and _is_base64(fields.get("key")) and _is_base64(fields.get("value", "")):
-            self._warn(line, "this looks like an etcd record; its base64 is only decoded with --format etcd")
-        return "json"
+    def _detect(self, fields: dict[str, Any], container: str) -> None:
+        """Take the file's format from its first record. Raises BadLine if a record has, or may have, another one."""
+        looks = "" if len(fields) <= 2 or container == SCAN_LIST else _looks_of(fields)
+        found = "etcd" if container == ETCD_LIST else "consul" if (container, looks) == (ARRAY, "consul") else "json"
+        if self._format == "auto":
+            self._format = found
+        if found != self._format:
+            raise BadLine(
+                f"this record has the format {found}, but the first one has {self._format}; "
+                "give --format, or import them from separate files"
+            )
+        if found == "json" and looks and looks not in self._plain:
+            encoded = [fields.get(name, "") for name in (("key", "value") if looks == "etcd" else ("value",))]
+            if not all(map(_is_base64, encoded)):
+                self._plain.add(looks)
+            elif any(encoded):
+                raise BadLine(
+                    f"this may be a record of {looks}; give --format {looks} to decode its base64, "
+                    "or --format json to store it as written"
+                )
 
-    def _etcd(self, line: int, fields: dict[str, Any]) -> Pair:
-        if fields.get("lease"):
-            self._warn(line, "etcd leases are not imported; keys that had one will not expire")
-        if "value" not in fields:
-            self._warn(line, "a key has no value and is stored empty; check that the dump did not use --keys-only")
-        return from_base64("key", fields.get("key")), from_base64("value", fields.get("value", ""))
+    def _once_a_value_is_seen(self, record: Record, has_value: bool) -> Iterator[Record]:
+        """etcd omits an empty value, and every value with --keys-only. One value shows that the others are empty."""
+        self._has_values |= has_value
+        self._held.append(record)
+        if self._has_values:
+            yield from self._held
+            self._held.clear()
+        elif len(self._held) > HELD_RECORDS_MAX or sum(map(len, self._held_keys())) > _HELD_BYTES_MAX:
+            yield from self._end_dump()
 
-    def _consul(self, line: int, fields: dict[str, Any]) -> Pair:
-        for name in ("flags", "namespace", "partition"):
-            if fields.get(name) not in (None, 0, "", "default"):
-                self._warn(line, f"the Consul field {name!r} is not imported")
-        key, _ = decode_fields({"key": fields.get("key"), "value": ""})
-        return key, b"" if fields.get("value", "") is None else from_base64("value", fields.get("value"))
+    def _held_keys(self) -> list[bytes]:
+        return [record.content[0] for record in self._held if not isinstance(record.content, BadLine)]
+
+    def _end_dump(self) -> Iterator[Record]:
+        if keys := self._held_keys():
+            message = f"the dump has no value in its first {counted(len(keys), 'record')}"
+            hint = "take it without --keys-only; if the values are empty, use --allow-empty-values"
+            raise IncompleteInput(self._held[0].line, message, hint)
+        yield from self._held
+        self._held.clear()
+        self._has_values = self._options.allow_empty_values
 
     def _warn(self, line: int, message: str) -> None:
         if message not in self._warned:
             self._warned.add(message)
             self._report(line, message)
+
+
+def _looks_of(fields: dict[str, Any]) -> str:
+    """The dump format whose fields a record has, or ""."""
+    if type(fields.get("flags")) is int and fields.keys() - CONSUL_FIELDS == {"key", "value"}:
+        return "consul"
+    is_etcd = "create_revision" in fields and "key" in fields and "value_base64" not in fields
+    return "etcd" if is_etcd and list(fields) != _KVCTL_FIELDS else ""
+
+
+def _decode_dumped(fields: dict[str, Any], form: str) -> Pair:
+    try:
+        if form == "etcd":
+            return from_base64("key", fields.get("key")), from_base64("value", fields.get("value", ""))
+        key, _ = decode_fields({"key": fields.get("key"), "value": ""})
+        return key, b"" if fields.get("value", "") is None else from_base64("value", fields.get("value"))
+    except BadLine as error:
+        raise BadLine(f"{error} (read as --format {form})") from None
+
+
+def _parse(line: str) -> dict[str, Any]:
+    if is_crowded(line):
+        raise BadLine(TOO_MANY_PARTS)
+    return parse_line(line)
 
 
 def _explained(error: BadLine, line: str, number: int) -> BadLine:
@@ -177,15 +263,17 @@ def _is_document(content: str) -> bool:
         return False
     if _DOCUMENT.match(content):
         return True
+    if not content.startswith("{") or is_crowded(content):
+        return False
     try:
-        return content.startswith("{") and json.JSONDecoder().raw_decode(content)[1] > len(first)
+        return json.JSONDecoder().raw_decode(content)[1] > len(first)
     except ValueError, RecursionError:
         return False
 
 
 def _is_record(line: str) -> bool:
     try:
-        decode_line(line)
+        decode_fields(_parse(line))
     except BadLine:
         return False
     return True

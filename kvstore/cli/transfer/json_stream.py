@@ -3,63 +3,103 @@
 Only the outer array or object is walked here; the standard library parses everything inside it.
 
 Invariant: the buffer holds a small multiple of RECORD_CHARS_MAX, whatever the size of the document.
+Invariant: no value is parsed before its parts have been counted, unless it is too short to have too many.
 """
 
 import json
 import re
-from collections.abc import Callable, Iterator
+from collections.abc import Generator, Iterator
+from dataclasses import dataclass, field
 from typing import Any
 
-from kvstore.cli.text_input import RECORD_CHARS_MAX, TextInput, UnreadableInput
+from kvstore.cli.text_input import RECORD_CHARS_MAX, RECORD_PARTS_MAX, TextInput, UnreadableInput
 
 READ_CHARS = 65_536
 ARRAY = "array"
 ETCD_LIST = "kvs"
-_LISTS = (ETCD_LIST, "items")  # "items" is from kvctl scan -o json
-_KEPT_FIELDS = ("key", "value", "key_base64", "value_base64", "flags", "lease", "more")
+SCAN_LIST = "items"  # from kvctl scan -o json, or the HTTP API
+TOO_MANY_PARTS = f"the record has more than {RECORD_PARTS_MAX:,} parts; a value must be one string"
 _FIELDS_MAX = 1_000
 _SPACE = re.compile(r"[ \t\r\n\ufeff\x1a]+")
 _NUMBER_TAIL = re.compile(r"[-+.eE]{0,2}\Z")
+_TOKEN = re.compile(r'"(?:[^"\\]++|\\.)*+"?|[\[\]{},]', re.DOTALL)
 _decode = json.JSONDecoder().raw_decode
 
 
+@dataclass(frozen=True, slots=True)
+class ListEnd:
+    """Follows the records of a list."""
+
+    records: int
+    beside: dict[str, Any] = field(default_factory=dict)  # the other fields of the object that holds the list
+
+
+def is_crowded(text: str, start: int = 0) -> bool:
+    """Whether the JSON value at `start` has more than RECORD_PARTS_MAX parts. It may be unfinished or malformed."""
+    if len(text) - start <= 2 * RECORD_PARTS_MAX or text[start] not in "[{":
+        return False
+    depth = parts = 0
+    for token in _TOKEN.finditer(text, start):
+        first = text[token.start()]
+        depth += (first in "[{") - (first in "]}")
+        parts += first in "[{,"
+        if depth == 0 or parts > RECORD_PARTS_MAX:
+            break
+    return parts > RECORD_PARTS_MAX
+
+
 class JsonStream:
-    def __init__(self, text: TextInput, warn: Callable[[int, str], None]) -> None:
+    def __init__(self, text: TextInput) -> None:
         self._text = text
-        self._warn = warn
         self._buffer = ""
         self._at = 0
         self._line = 1
         self._after_cr = False
+        self._parsed = 0  # characters of all values so far
 
     def records(self) -> Iterator[tuple[int, str, Any]]:
-        """Yields (line, container, value). The container is ARRAY, a field name or "". Raises UnreadableInput."""
-        while first := self._peek():
-            yield from self._array(ARRAY) if first == "[" else self._object()
+        """Yields (line, container, value or ListEnd). The container is ARRAY, a field name or "".
 
-    def _array(self, container: str) -> Iterator[tuple[int, str, Any]]:
+        Raises UnreadableInput.
+        """
+        while first := self._peek():
+            if first == "[":
+                records = yield from self._array(ARRAY)
+                yield self._line, ARRAY, ListEnd(records)
+            else:
+                yield from self._object()
+
+    def _array(self, container: str) -> Generator[tuple[int, str, Any], None, int]:
+        records = 0
         for _ in self._members("[", "]"):
+            records += 1
             yield self._line, container, self._value()
+        return records
 
     def _object(self) -> Iterator[tuple[int, str, Any]]:
-        line, has_list = self._line, False
+        line, size = self._line, 0
+        records: int | None = None
         fields: dict[str, Any] = {}
         for _ in self._members("{", "}"):
             if self._peek() != '"':
                 raise self._unexpected("a field name in double quotes")
-            name = self._value()
+            before, name = self._parsed, self._value()
             self._expect(":")
-            if self._peek() == "[" and name in _LISTS and fields.keys().isdisjoint(("key", "key_base64")):
-                has_list = True
-                yield from self._array(name)
+            if (
+                self._peek() == "["
+                and name in (ETCD_LIST, SCAN_LIST)
+                and fields.keys().isdisjoint(("key", "key_base64"))
+            ):
+                records = (records or 0) + (yield from self._array(name))
             else:
-                value = self._value()
-                fields[name] = value if name in _KEPT_FIELDS else None
+                fields[name] = _without_members(self._value())
+                size += self._parsed - before
             if len(fields) > _FIELDS_MAX:
                 raise UnreadableInput(line, 'too many fields; a record is {"key": ..., "value": ...}')
-        if has_list or fields.keys() - {"count"} == {"header"}:  # etcd omits an empty list
-            if fields.get("more"):
-                self._warn(line, 'the dump is incomplete ("more": true); it was taken with a limit')
+            if size > RECORD_CHARS_MAX:
+                raise UnreadableInput(line, f"a record is over {RECORD_CHARS_MAX} bytes")
+        if records is not None or fields.keys() - {"count", "more"} == {"header"}:  # etcd omits an empty list
+            yield self._line, "", ListEnd(records or 0, fields)
         else:
             yield line, "", fields
 
@@ -103,6 +143,8 @@ class JsonStream:
         if not self._peek():
             raise self._unexpected("a value")
         while True:
+            if is_crowded(self._buffer, self._at):
+                raise UnreadableInput(self._line, TOO_MANY_PARTS)
             try:
                 value, end = _decode(self._buffer, self._at)
             except json.JSONDecodeError as error:
@@ -119,6 +161,7 @@ class JsonStream:
             else:
                 may_continue = _NUMBER_TAIL.match(self._buffer, end) and end - self._at <= RECORD_CHARS_MAX
                 if not (may_continue and self._fill()):
+                    self._parsed += end - self._at
                     self._advance(end)
                     return value
 
@@ -138,3 +181,10 @@ class JsonStream:
         if added := "".join(parts).replace("\r\n", "\n").replace("\r", "\n"):
             self._buffer, self._at = self._buffer[self._at :] + added, 0
         return bool(added)
+
+
+def _without_members(value: Any) -> Any:
+    """Of an array or an object, only the type and whether it is empty matter to an import."""
+    if value and isinstance(value, list | dict):
+        return [None] if isinstance(value, list) else {"": None}
+    return value
