@@ -10,6 +10,7 @@ from kvstore.client.fence import Fence
 from kvstore.client.keys import Key, Value, to_bytes
 from kvstore.client.quantities import ttl_ms
 from kvstore.operations import Batch, BatchDone, Cas, Delete, Found, Get, Put, TimedCas, TimedPut, check_key
+from kvstore.operations.batches import keeping_ttl
 
 BatchOperation = Put | Delete | Cas | Get
 
@@ -32,9 +33,10 @@ class BatchOperations:
     def __init__(self) -> None:
         self.operations: list[BatchOperation] = []
 
-    def put(self, key: Key, value: Value, *, ttl: float | None = None) -> Self:
+    def put(self, key: Key, value: Value, *, ttl: float | None = None, keep_ttl: bool = False) -> Self:
         key, value = to_bytes(key), to_bytes(value)
-        self.operations.append(Put(0, key, value) if ttl is None else TimedPut(0, key, value, ttl_ms(ttl)))
+        put = Put(0, key, value) if ttl is None else TimedPut(0, key, value, ttl_ms(ttl))
+        self.operations.append(keeping_ttl(put) if keep_ttl else put)
         return self
 
     def delete(self, key: Key) -> Self:
@@ -54,9 +56,11 @@ class BatchOperations:
         expected: Value | None = None,
         absent: bool = False,
         ttl: float | None = None,
+        keep_ttl: bool = False,
     ) -> Self:
         """As `Client.cas`."""
-        self.operations.append(make_cas(key, value, revision=revision, expected=expected, absent=absent, ttl=ttl))
+        cas = make_cas(key, value, revision=revision, expected=expected, absent=absent, ttl=ttl)
+        self.operations.append(keeping_ttl(cas) if keep_ttl else cas)
         return self
 
 

@@ -210,11 +210,12 @@ class SyncClient:
         *,
         ttl: float | None = None,
         lease: LeaseRef | None = None,
+        keep_ttl: bool = False,
         fence: Fence | None = None,
         timeout: float | None = None,
     ) -> int:
-        client, wait = self._path(lease is None and fence is None)
-        return wait(client.put(key, value, ttl=ttl, lease=lease, fence=fence, timeout=timeout))
+        client, wait = self._path(lease is None and fence is None and not keep_ttl)
+        return wait(client.put(key, value, ttl=ttl, lease=lease, keep_ttl=keep_ttl, fence=fence, timeout=timeout))
 
     def get(
         self, key: Key, *, revision: int | None = None, max_staleness: float | None = None, timeout: float | None = None
@@ -247,10 +248,11 @@ class SyncClient:
         absent: bool = False,
         ttl: float | None = None,
         lease: LeaseRef | None = None,
+        keep_ttl: bool = False,
         fence: Fence | None = None,
         timeout: float | None = None,
     ) -> int:
-        client, wait = self._path(lease is None and fence is None)
+        client, wait = self._path(lease is None and fence is None and not keep_ttl)
         return wait(
             client.cas(
                 key,
@@ -260,6 +262,7 @@ class SyncClient:
                 absent=absent,
                 ttl=ttl,
                 lease=lease,
+                keep_ttl=keep_ttl,
                 fence=fence,
                 timeout=timeout,
             )

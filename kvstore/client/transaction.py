@@ -19,6 +19,7 @@ from kvstore.client.nesting import RUNNING, RunningFunction, check_may_write, wr
 from kvstore.client.quantities import LeaseRef
 from kvstore.client.transact import TransactCall
 from kvstore.operations import Delete, Found, Item, Page, Scan
+from kvstore.operations.batches import keeping_ttl
 from kvstore.operations.folders import Child
 
 ENDED = "the transaction has ended: use it, and its scans, only inside the function that was passed to transact()"
@@ -40,11 +41,13 @@ class _Attempt:
         self._workspace = Workspace()
         self._ended = False
 
-    def put(self, key: Key, value: Value, *, ttl: float | None = None, lease: LeaseRef | None = None) -> None:
-        """Store the value when the transaction commits. `ttl` and `lease` are as in `Client.put`."""
+    def put(
+        self, key: Key, value: Value, *, ttl: float | None = None, lease: LeaseRef | None = None, keep_ttl: bool = False
+    ) -> None:
+        """Store the value when the transaction commits. The options are as in `Client.put`."""
         operation = make_put(checked_key(key), to_bytes(value), ttl, lease)
         check_size(operation.value, self._call.submitter.dispatcher.value_bytes_max)
-        self._active().write(operation)
+        self._active().write(keeping_ttl(operation) if keep_ttl else operation)
 
     def delete(self, key: Key) -> None:
         """Delete the key when the transaction commits."""

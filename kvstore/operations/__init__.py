@@ -32,6 +32,7 @@ from kvstore.operations.keys import (
     HistoryPage,
     Incr,
     Item,
+    KeptPut,
     KeyHistory,
     LeasedPut,
     Mismatch,
@@ -67,8 +68,9 @@ from kvstore.operations.validation import (
 __all__ = [
     "Batch", "BatchDone", "BatchOperation", "Cas", "Change", "ChangePage", "Compare", "Condition", "Count", "Counted",
     "Delete", "DeletePage", "DeleteRange", "Delta", "Failure", "Found", "Get", "GetAt", "GetTtl", "HistoryPage", "Incr",
-    "Item", "KeyHistory", "LeasedPut", "Mismatch", "Mutation", "Page", "Put", "RangeDeleted", "RangeIs", "ReadChanges",
-    "ReadOperation", "Restore", "Restored", "Result", "Scan", "ScanKeys", "ScanTtls", "SetTtl", "TimedCas", "TimedPage",
-    "TimedPut", "TimedRestore", "Txn", "TxnDone", "TxnOperation", "array_length", "check_key", "check_position",
-    "check_restore", "check_txn", "check_value", "decode_mutations", "decode_reads", "encode", "first_key", "gets_of",
+    "Item", "KeptPut", "KeyHistory", "LeasedPut", "Mismatch", "Mutation", "Page", "Put", "RangeDeleted", "RangeIs",
+    "ReadChanges", "ReadOperation", "Restore", "Restored", "Result", "Scan", "ScanKeys", "ScanTtls", "SetTtl",
+    "TimedCas", "TimedPage", "TimedPut", "TimedRestore", "Txn", "TxnDone", "TxnOperation", "array_length", "check_key",
+    "check_position", "check_restore", "check_txn", "check_value", "decode_mutations", "decode_reads", "encode",
+    "first_key", "gets_of",
 ]  # fmt: skip

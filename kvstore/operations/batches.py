@@ -1,12 +1,14 @@
-"""Expresses a Batch as a Txn, and its result as the batch's own. Only a Txn can span shards, or have a fence.
+"""Expresses a Batch as a Txn, and its result as the batch's own. Only a Txn can span shards, have a fence, or
+attach or keep a lease.
 
 Invariant: a batch's Gets see the state before its writes, so they move to the front.
 Invariant: a fence is the first condition.
 """
 
-from typing import NamedTuple
+from collections.abc import Iterable
+from typing import NamedTuple, cast
 
-from msgspec.structs import replace
+from msgspec.structs import astuple, replace
 
 from kvstore.base.errors import FenceLost, Invalid
 from kvstore.operations.keys import (
@@ -18,6 +20,7 @@ from kvstore.operations.keys import (
     Delete,
     Found,
     Get,
+    KeptPut,
     LeasedPut,
     Mismatch,
     Put,
@@ -31,6 +34,30 @@ from kvstore.operations.keys import (
 from kvstore.operations.kinds import Result
 
 TTL_AND_LEASE = "ttl= cannot be combined with lease="
+KEPT_AND_NEW = "keep_ttl cannot be combined with ttl or lease"
+
+
+class KeptCas(Cas, gc=False):
+    """A Cas that keeps its key's TTL or lease. It is never sent: `as_txn` makes it a condition and a KeptPut."""
+
+
+_ONLY_IN_TXN = frozenset({LeasedPut, KeptPut, KeptCas})
+
+
+def needs_txn(operations: Iterable[BatchOperation]) -> bool:
+    """Whether only `as_txn` can express these operations."""
+    return not _ONLY_IN_TXN.isdisjoint(map(type, operations))
+
+
+def keeping_ttl[Write: Put | Cas](write: Write) -> Write:
+    """The same write, but it keeps its key's TTL or lease. Raises Invalid."""
+    if type(write) is Put:
+        return cast(Write, KeptPut(*astuple(write)))
+    if write.value is None:
+        raise Invalid("a delete cannot keep a TTL")
+    if type(write) is Cas:
+        return cast(Write, KeptCas(*astuple(write)))
+    raise Invalid(KEPT_AND_NEW)
 
 
 class Fence(NamedTuple):
@@ -105,7 +132,7 @@ def _unconditional(operation: BatchOperation) -> TxnOperation:
         return Delete(0, operation.key)
     if isinstance(operation, TimedCas):
         return TimedPut(0, operation.key, operation.value, operation.ttl_ms)
-    return Put(0, operation.key, operation.value)
+    return (KeptPut if isinstance(operation, KeptCas) else Put)(0, operation.key, operation.value)
 
 
 def _leased(operation: TxnOperation, lease: int) -> TxnOperation:
@@ -113,4 +140,6 @@ def _leased(operation: TxnOperation, lease: int) -> TxnOperation:
         raise Invalid("a compare-and-set that deletes the key cannot have a lease")
     if isinstance(operation, TimedPut):
         raise Invalid(TTL_AND_LEASE)
+    if isinstance(operation, KeptPut):
+        raise Invalid(KEPT_AND_NEW)
     return LeasedPut(0, operation.key, operation.value, lease) if isinstance(operation, Put) else operation

@@ -208,10 +208,14 @@ class ScanTtls(Scan, tag=20, gc=False):
 
 
 class LeasedPut(Put, tag=21, gc=False):
-    """A Put, only inside a Txn, whose key is deleted when the lease ends. Any other Put or Cas detaches the key."""
+    """A Put, only inside a Txn, whose key is deleted when the lease ends. A plain Put or Cas detaches the key."""
 
     lease: int
     owner: str | ScopedOwner = ""  # set by the service; see operations/leases.py
+
+
+class KeptPut(Put, tag=85, gc=False):
+    """A Put, only inside a Txn, that leaves the key's TTL or lease as it is. A key that it creates has neither."""
 
 
 class Compare(msgspec.Struct, array_like=True, tag=1, gc=False, frozen=True):
@@ -232,7 +236,7 @@ class RangeIs(msgspec.Struct, array_like=True, tag=2, gc=False, frozen=True):
 
 
 Condition = Compare | RangeIs
-TxnOperation = Put | TimedPut | LeasedPut | Delete | Get | Scan | DeleteRange
+TxnOperation = Put | TimedPut | LeasedPut | KeptPut | Delete | Get | Scan | DeleteRange
 
 
 class Txn(msgspec.Struct, array_like=True, tag=22, gc=False):

@@ -385,9 +385,14 @@ class Executor:
             self.leases.detach(keys[0], may_be_leased=False)
         return True
 
-    def _replace(self, key: bytes, value: bytes, old: Record | None) -> Record:
-        """Write a key whose record was just read, at the next revision."""
-        self.revision = revision = self.revision + 1
+    def update(self, key: bytes, value: bytes, revision: int, old: Record | None, ttl_ms: int = 0) -> Record:
+        """Write a full key whose record was just read, and keep its TTL or lease. `ttl_ms` is for a new key."""
+        self._record_lifetime(key, revision)
+        if old is None:
+            self._time(key, ttl_ms)
+        return self._replace(key, value, revision, old)
+
+    def _replace(self, key: bytes, value: bytes, revision: int, old: Record | None) -> Record:
         record = BlindPut(value, revision, revision, 1).on(old)
         self._undo.append((key, held := self.store.put(key, record)))
         if held is ABSENT:
@@ -536,10 +541,8 @@ class Executor:
         old = self.store.get(key)
         value = b"0" if old is None else old.value
         if _INTEGER.fullmatch(value) and -(1 << 63) <= (total := int(value) + operation.delta) < 1 << 63:
-            self._record_lifetime(key, self.revision + 1)
-            if old is None:
-                self._time(key, operation.ttl_ms)
-            return self._replace(key, b"%d" % total, old)
+            self.revision += 1
+            return self.update(key, b"%d" % total, self.revision, old, operation.ttl_ms)
         self.budget -= len(value)
         return Mismatch(0, old)
 
@@ -560,9 +563,10 @@ class Executor:
             self.budget -= len(old.value) if old is not None else 0
             return Mismatch(0, old)
         if operation.value is not None:
-            self._record_lifetime(key, self.revision + 1)
+            self.revision += 1
+            self._record_lifetime(key, self.revision)
             self._time(key, operation.ttl_ms if type(operation) is TimedCas else 0)
-            return self._replace(key, operation.value, old).mod_revision
+            return self._replace(key, operation.value, self.revision, old).mod_revision
         if old is None:
             return 0
         self.remove(key, old)

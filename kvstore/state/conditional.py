@@ -25,6 +25,7 @@ from kvstore.operations import (
     Found,
     Get,
     Item,
+    KeptPut,
     LeasedPut,
     Page,
     Put,
@@ -96,6 +97,10 @@ def apply_intents(executor: Executor, intents: Sequence[Intent], known: Known) -
         key = executor.prefix + intent.key
         if type(intent) is Put:  # an isinstance check that fails is slow for a Struct
             executor.write(key, intent.value, revision, 0, known.pop(key, ABSENT))
+            changed = True
+        elif type(intent) is KeptPut:
+            old = known.pop(key) if key in known else executor.store.get(key)
+            executor.update(key, intent.value, revision, old)
             changed = True
         elif isinstance(intent, Put):
             ttl_ms = intent.ttl_ms if isinstance(intent, TimedPut) else 0

@@ -15,7 +15,7 @@ import msgspec
 from kvstore.base.errors import REASONS, Code
 from kvstore.base.key_ranges import overlap
 from kvstore.base.limits import LONG_KEY_BYTES_MAX
-from kvstore.operations import Delete, Failure, LeasedPut, Put, TimedPut
+from kvstore.operations import Delete, Failure, KeptPut, LeasedPut, Put, TimedPut
 from kvstore.operations.clipping import clipped_accesses, contains
 from kvstore.operations.leases import AttachKey
 from kvstore.operations.traits import Access, footprint
@@ -25,7 +25,7 @@ LOCKED: Final = Failure(int(Code.OVERLOADED), REASONS["locked"].meaning, reason=
 """Like every Failure, it is never stored in a session. replica/lock_waits.py retries the operation."""
 _ABOVE_ALL_KEYS: Final = b"\xff" * (LONG_KEY_BYTES_MAX + 2)
 
-Intent = Put | TimedPut | LeasedPut | Delete | AttachKey
+Intent = Put | TimedPut | LeasedPut | KeptPut | Delete | AttachKey
 """A pending write. It concerns one key and cannot fail."""
 
 

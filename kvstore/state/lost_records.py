@@ -20,6 +20,7 @@ from kvstore.operations import (
     Delete,
     DeleteRange,
     Failure,
+    KeptPut,
     LeasedPut,
     Mutation,
     Put,
@@ -294,6 +295,8 @@ def _uses_lease(step: traits.Step) -> bool:
 def _reads(step: traits.Step, key: bytes) -> bool:
     if isinstance(step, Update):
         return step.key == key and (step.previous or step.value is None or step.lease is None)
+    if isinstance(step, KeptPut):
+        return step.key == key
     if isinstance(step, Remove) and not step.previous:
         return False
     if isinstance(step, (Put, PutAll, Delete, DeleteRange, DeleteLeased, Mirror, *TWO_PHASE)):

@@ -24,6 +24,7 @@ from kvstore.api.rest.arguments import (
     INT64_MAX,
     Session,
     address_of,
+    flag_in,
     integer_in,
     query_of,
     session_of,
@@ -62,13 +63,13 @@ from kvstore.operations import (
     Put,
     SetTtl,
 )
-from kvstore.operations.batches import Fence
+from kvstore.operations.batches import Fence, keeping_ttl, needs_txn
 from kvstore.operations.leases import KeyLease, LeaseTtl
 from kvstore.service.protocol import DataService
 
 READ_PARAMETERS = frozenset({"consistency", "max_staleness_ms", "revision", "snapshot", "timeout_ms"})
 WRITE_PARAMETERS = CONDITION_PARAMETERS | {"fence", "timeout_ms"}
-PUT_PARAMETERS = WRITE_PARAMETERS | {"ttl", "lease"}
+PUT_PARAMETERS = WRITE_PARAMETERS | {"ttl", "lease", "keep_ttl"}
 INCR_PARAMETERS = frozenset({"delta", "ttl", "timeout_ms"})
 HISTORY_PARAMETERS = frozenset({"limit", "cursor", "timeout_ms"})
 TTL_PARAMETERS = frozenset({"timeout_ms"})
@@ -115,8 +116,9 @@ class KeyEndpoint:
         query = query_of(request, PUT_PARAMETERS)
         ttl_ms, fence = ttl_in(query), fence_in(query)
         lease = integer_in(query, "lease", 0, low=1, high=INT64_MAX)
-        if lease and ttl_ms:
-            raise Invalid("specify either ttl or lease")
+        keep_ttl = flag_in(query, "keep_ttl")
+        if bool(lease) + bool(ttl_ms) + keep_ttl > 1:
+            raise Invalid("specify either ttl or lease or keep_ttl")
         expected = expected_of(request, query)
         session = session_of(request, keyspace, self._service.time_corrections)
         call = RestCall(self._service, request, keyspace, timeout_of(request, query, self._limits))
@@ -125,7 +127,7 @@ class KeyEndpoint:
             await send_continue(request)
         value = await self._bodies.read(request, bytes_max, "value")
         operation = with_ttl(conditional_put(session.seq, key, value, expected), ttl_ms)
-        revision = await _write(call, operation, session, fence, lease)
+        revision = await _write(call, keeping_ttl(operation) if keep_ttl else operation, session, fence, lease)
         return document(request, {"revision": revision}, etag=revision)
 
     async def delete(self, request: web.Request) -> web.Response:
@@ -202,7 +204,7 @@ class KeyEndpoint:
 async def _write(
     call: RestCall, write: Put | Cas | Delete, session: Session, fence: Fence | None, lease: int = 0
 ) -> int:
-    if fence is None and not lease:
+    if fence is None and not lease and not needs_txn([write]):
         result = await call.write(write, session)
     else:
         batch = Batch(session.seq, [msgspec.structs.replace(write, seq=0)])

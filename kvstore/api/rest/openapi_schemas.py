@@ -30,6 +30,7 @@ _TEXT: Json = {"type": "string"}
 TIME: Json = {"type": "string", "format": "date-time"}
 _BASE64: Json = {"type": "string", "contentEncoding": "base64"}
 _REVISION_MAX = (1 << 63) - 1
+_EXPIRY: Json = {"ttl": TTL, "keep_ttl": {"type": "boolean", "description": "Keep the key's TTL or lease."}}
 
 
 def reference(name: str) -> Json:
@@ -227,11 +228,11 @@ def _batch_schemas(limits: Limits) -> Json:
                 }
             }
         ),
-        "PutOp": operation("put", {**key, **value, "ttl": TTL}, one_key, _one_of("value", "value_base64")),
+        "PutOp": operation("put", {**key, **value, **_EXPIRY}, one_key, _one_of("value", "value_base64")),
         "DeleteOp": operation("delete", key, one_key),
         "GetOp": operation("get", key, one_key),
         "CasOp": {
-            **operation("cas", {**key, **value, **condition, "ttl": TTL}, one_key, _one_of(*condition), set_or_delete),
+            **operation("cas", {**key, **value, **condition, **_EXPIRY}, one_key, _one_of(*condition), set_or_delete),
             "description": "If the condition holds, sets the value, or deletes the key when no value is given.",
         },
         "BatchDone": _object(
@@ -290,7 +291,7 @@ def _txn_schemas(limits: Limits) -> Json:
         "Compare": _with_key({}, {**targets, "op": {"enum": list(OPERATORS)}}, _one_of(*targets)),
         "RangeIs": _object({"keys": _array(_with_key({"mod_revision": number}, {}))}, bounds),
         "TxnPutOp": _with_key(
-            {"op": {"const": "put"}}, {**value, "ttl": TTL, "lease": {**number, "minimum": 1}}, _one_of(*value)
+            {"op": {"const": "put"}}, {**value, **_EXPIRY, "lease": {**number, "minimum": 1}}, _one_of(*value)
         ),
         "ScanOp": _object({"op": {"const": "scan"}}, {**bounds, "limit": limit, "reverse": flag}),
         "DeleteRangeOp": _object({"op": {"const": "delete_range"}}, {**bounds, "all": flag}),

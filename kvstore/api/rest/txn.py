@@ -36,7 +36,7 @@ from kvstore.operations import (
     Txn,
     TxnDone,
 )
-from kvstore.operations.batches import fenced, unfenced
+from kvstore.operations.batches import fenced, needs_txn, unfenced
 from kvstore.service.protocol import DataService
 from kvstore.state.session import result_weight
 
@@ -78,7 +78,8 @@ class TxnEndpoint:
         steps = decode_batch(body, request.content_type, limits)
         operations = await self._bodies.parse(request, len(body), steps, self._service.slices(keyspace))
         call, batch = RestCall(self._service, request, keyspace, timeout_ms), Batch(session.seq, operations)
-        result = await (call.write(batch, session) if fence is None else call.write_as_txn(batch, session, fence))
+        is_plain = fence is None and not needs_txn(operations)
+        result = await (call.write(batch, session) if is_plain else call.write_as_txn(batch, session, fence))
         if type(result) is Mismatch:
             raise mismatch(result)
         assert type(result) is BatchDone, f"a batch was answered by {type(result).__name__}"

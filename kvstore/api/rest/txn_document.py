@@ -21,6 +21,7 @@ from kvstore.base.errors import Invalid, TooLarge
 from kvstore.base.key_ranges import prefix_end
 from kvstore.base.limits import TXN_OPERATIONS_MAX, TXN_READ_KEYS_MAX, Limits
 from kvstore.base.long_work import Steps
+from kvstore.operations.batches import keeping_ttl
 
 Number = Literal["mod_revision", "create_revision", "version", "lease"]
 NUMBERS: tuple[Number, ...] = get_args(Number)
@@ -57,12 +58,24 @@ def _document_type(*, packed: bool) -> Any:
     shape: Callable[..., Any] = partial(_shape, packed=packed)
     keys = list.__class_getitem__(shape("key", mod_revision=int))
     compare = shape("key", "value", *_BOUNDS, op=str, absent=bool, keys=keys, **dict.fromkeys(NUMBERS, int))
-    operation = shape("key", "value", *_BOUNDS, op=str, ttl=float, lease=int, limit=int, reverse=bool, all=bool)
+    expiry = {"ttl": float, "lease": int, "keep_ttl": bool}
+    operation = shape("key", "value", *_BOUNDS, op=str, limit=int, reverse=bool, all=bool, **expiry)
     return Document[compare, operation]  # type: ignore[valid-type]
 
 
 def _batch_type(*, packed: bool) -> Any:
-    one = _shape("key", "value", "expected", packed=packed, nullable=True, op=str, revision=int, absent=bool, ttl=float)
+    one = _shape(
+        "key",
+        "value",
+        "expected",
+        packed=packed,
+        nullable=True,
+        op=str,
+        revision=int,
+        absent=bool,
+        ttl=float,
+        keep_ttl=bool,
+    )
     return BatchDocument[one]  # type: ignore[valid-type]
 
 
@@ -193,6 +206,8 @@ def _operation(fields: _Fields) -> ops.TxnOperation:
     match _take(fields, "op"):
         case "put":
             key, value = _key(fields), _take(fields, "value")
+            if fields.pop("keep_ttl", False):
+                return ops.KeptPut(0, key, value)
             if "lease" in fields:
                 return ops.LeasedPut(0, key, value, fields.pop("lease"))
             if "ttl" in fields:
@@ -225,12 +240,17 @@ def _batch_operation(limits: Limits, fields: _Fields) -> ops.BatchOperation:
     if ttl_ms and "value" not in fields:
         raise Invalid("ttl needs a put or cas with a value")
     if op == "cas":
-        return with_ttl(_cas(key, fields), ttl_ms)
+        return _with_expiry(_cas(key, fields), ttl_ms, fields)
     if not fields.keys().isdisjoint(_CAS_CONDITIONS):
         raise Invalid(f"{op!r} takes no condition; use cas")
     if op == "put":
-        return with_ttl(ops.Put(0, key, _take(fields, "value")), ttl_ms)
+        return _with_expiry(ops.Put(0, key, _take(fields, "value")), ttl_ms, fields)
     return ops.Delete(0, key) if op == "delete" else ops.Get(0, key)
+
+
+def _with_expiry(write: ops.Put | ops.Cas, ttl_ms: int, fields: _Fields) -> ops.Put | ops.Cas:
+    write = with_ttl(write, ttl_ms)
+    return keeping_ttl(write) if fields.pop("keep_ttl", False) else write
 
 
 def _cas(key: bytes, fields: _Fields) -> ops.Cas:

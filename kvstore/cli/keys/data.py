@@ -78,6 +78,7 @@ def parse_lease_id(text: str) -> int:
 
 
 lease_option = click.option("--lease", type=parse_lease_id, metavar="ID", help="Delete the key when this lease ends.")
+keep_ttl_option = click.option("--keep-ttl", is_flag=True, help="Keep the key's TTL or lease, instead of removing it.")
 
 
 def _parse_fence(text: str) -> Fence:
@@ -97,9 +98,9 @@ fence_option = click.option(
 )
 
 
-def _check_expiry(ttl: float | None, lease: int | None) -> None:
-    if ttl is not None and lease is not None:
-        raise click.UsageError("give either --ttl or --lease")
+def _check_expiry(ttl: float | None, lease: int | None, keep_ttl: bool) -> None:
+    if (ttl is not None) + (lease is not None) + keep_ttl > 1:
+        raise click.UsageError("give either --ttl or --lease or --keep-ttl")
 
 
 def range_options(function: Callable[..., Any]) -> Callable[..., Any]:
@@ -127,15 +128,16 @@ def check_range(*, prefix: bytes | None, start: bytes | None, end: bytes | None)
 @click.argument("value", type=VALUE)
 @ttl_option
 @lease_option
+@keep_ttl_option
 @fence_option
 @kvctl_command
 async def put(
-    target: Target, key: bytes, value: bytes, ttl: float | None, lease: int | None, fence: Fence | None
+    target: Target, key: bytes, value: bytes, ttl: float | None, lease: int | None, keep_ttl: bool, fence: Fence | None
 ) -> None:
     """Store VALUE under KEY. If VALUE is -, read it from standard input."""
-    _check_expiry(ttl, lease)
+    _check_expiry(ttl, lease, keep_ttl)
     async with target.client() as client:
-        revision = await client.put(key, value, ttl=ttl, lease=lease, fence=fence)
+        revision = await client.put(key, value, ttl=ttl, lease=lease, keep_ttl=keep_ttl, fence=fence)
     if target.json:
         print_json({**field("key", key), "revision": revision})
     else:
@@ -209,6 +211,7 @@ async def delete(target: Target, key: bytes, fence: Fence | None) -> None:
 @click.option("--revision", type=click.IntRange(min=1), metavar="N", help="Only if it was last changed at revision N.")
 @ttl_option
 @lease_option
+@keep_ttl_option
 @fence_option
 @kvctl_command
 async def cas(
@@ -220,6 +223,7 @@ async def cas(
     revision: int | None,
     ttl: float | None,
     lease: int | None,
+    keep_ttl: bool,
     fence: Fence | None,
 ) -> None:
     """Compare and set.
@@ -228,13 +232,13 @@ async def cas(
     """
     if (expected is not None) + absent + (revision is not None) != 1:
         raise click.UsageError("give exactly one of --expect, --absent and --revision")
-    _check_expiry(ttl, lease)
+    _check_expiry(ttl, lease, keep_ttl)
     condition: dict[str, Any] = {"expected": expected} if expected is not None else {"revision": revision}
     if absent:
         condition = {"absent": True}
     async with target.client() as client:
         try:
-            changed = await client.cas(key, new, ttl=ttl, lease=lease, fence=fence, **condition)
+            changed = await client.cas(key, new, ttl=ttl, lease=lease, keep_ttl=keep_ttl, fence=fence, **condition)
         except FenceLost:
             raise
         except Conflict as conflict:

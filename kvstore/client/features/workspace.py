@@ -7,6 +7,8 @@ Invariant: `conditions` covers everything that a read has returned or skipped, b
 from bisect import bisect_left, bisect_right, insort
 from collections.abc import Iterator
 
+from msgspec.structs import replace
+
 from kvstore.base.errors import TooLarge
 from kvstore.base.key_ranges import key_after
 from kvstore.base.limits import SCAN_KEYS_MAX, TXN_OPERATIONS_MAX, TXN_READ_KEYS_MAX
@@ -17,6 +19,7 @@ from kvstore.operations import (
     DeleteRange,
     Found,
     Item,
+    KeptPut,
     Page,
     Put,
     RangeIs,
@@ -87,8 +90,11 @@ class Workspace:
         return self._records.get(key)
 
     def write(self, operation: Put | Delete) -> None:
-        if operation.key not in self._writes:
+        if (earlier := self._writes.get(operation.key)) is None:
             self._check_room()
+        elif type(operation) is KeptPut:  # it keeps what the earlier write would have left
+            key, value = operation.key, operation.value
+            operation = replace(earlier, value=value) if isinstance(earlier, Put) else Put(0, key, value)
         self._writes[operation.key] = operation
 
     def delete_range(self, start: bytes, end: bytes) -> None:
