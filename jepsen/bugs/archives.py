@@ -34,7 +34,7 @@ BUGS = (
         patches=(
             Edit("kvstore.state.recorder:Recorder.change_pin", "UNSETTLED", "self._executor.revision"),
             Edit(
-                "kvstore.service.snapshots:_Range.take",
+                "kvstore.service.shard_range:ShardRange.take",
                 "await self._lock_together(deadline)",
                 "Position(sorted(pinned.items()), self._end)",
             ),

@@ -219,7 +219,12 @@ def _data_parameters(limits: Limits) -> Json:
         "count": _query("count", flag, "Return the number of keys instead of a page."),
         "historyLimit": _query("limit", {**_POSITIVE, "maximum": limits.scan_keys_max}, "Maximum changes per page."),
         "historyCursor": _query("cursor", revision, "The previous page's cursor: list changes below this revision."),
-        "at": _query("at", TIME, "Read from history as of just before this time, a separate moment in each shard."),
+        "at": _query("at", TIME, "Read from history as of just before this time."),
+        "consistent": _query(
+            "consistent",
+            {**flag, "default": True},
+            "With false, each page has its own moment, and a read at a past time may show a part of a transaction.",
+        ),
         "changesSince": _query("since", TIME, "List the changes from this time on."),
         "changesUntil": _query("until", TIME, "List the changes before this time."),
         "watchKey": _query(

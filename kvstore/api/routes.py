@@ -185,10 +185,10 @@ _DATA = (
           "Delete a key. Deleting a missing key succeeds and changes nothing.",
           _ok("DeleteDone"), _WRITE, _KEY_WRITE),
     Route("GET /v1/kv/{keyspace}", Need.GRANT, lambda api: api.ranges.scan, "scan",
-          "List one page of a range in key order. Each page is a separate snapshot.",
+          "List one page of a range in key order. All pages show one moment, unless they say otherwise.",
           _ok("ScanResult", "A page, a page with folders, or a count.", "Kv-Applied-Index", "Kv-Age-Ms"), _PAST_READ,
           "keyspace prefix start end scanLimit cursor reverse consistency staleness keysOnly count snapshot at "
-          "delimiter timeout"),
+          "delimiter consistent timeout"),
     Route("DELETE /v1/kv/{keyspace}", Need.GRANT, lambda api: api.ranges.delete, "deleteRange",
           "Delete one page of a range or prefix. Repeat with the cursor to continue.",
           _ok("RangeDeleted"), _WRITE, f"keyspace prefix start end all deleteLimit cursor timeout {_ONCE}"),

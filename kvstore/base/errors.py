@@ -169,6 +169,11 @@ REASONS: Mapping[str, CodeInfo] = {
         meaning="The cluster is a standby, or was demoted or replaced, so it serves no clients.",
         hint="Use the active site. `kvctl standby status` shows this cluster's role.",
     ),
+    "not_one_moment": replace(
+        CODES[Code.COMPACTED],
+        meaning="A read of several shards at this past time could show only a part of a transaction.",
+        hint="Read a range within one shard, or an archive. To accept that, add consistent=false or --no-consistent.",
+    ),
     "invalid_resume_token": replace(
         CODES[Code.INVALID],
         meaning="The resume token is malformed, or belongs to another cluster, keyspace or key range.",
@@ -302,6 +307,10 @@ class Compacted(KVError):
     code = Code.COMPACTED
 
 
+class NotOneMoment(Compacted):
+    reason = "not_one_moment"
+
+
 class InvalidResumeToken(Invalid):
     reason = "invalid_resume_token"
 
@@ -361,6 +370,7 @@ _BY_REASON = {
     for kind in (
         RateLimited, ShareExceeded, QuotaExceeded, KeyspaceSuspended, InvalidResumeToken, Locked, LeaseNotFound,
         FenceLost, NoSpaceAlarm, CorruptAlarm, OnlyCopyDamaged, NodeUnhealthy, UpgradePending, NotActive,
+        NotOneMoment,
     )
 }  # fmt: skip
 

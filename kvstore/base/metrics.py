@@ -115,6 +115,7 @@ _COUNTERS: tuple[tuple[str, str, str], ...] = (
     ("lock_refusals", "kvstore_lock_refusals", "Operations refused because of a lock; the caller retries them."),
     ("read_snapshot_retries", "kvstore_read_snapshot_retries", "Failed attempts to lock a read snapshot's shards."),
     ("read_snapshots", "kvstore_read_snapshots", "Read snapshots that this node has taken for its callers."),
+    ("scan_lock_rounds", "kvstore_scan_lock_rounds", "Times that scans paused the writes to several shards."),
     ("leases_expired", "kvstore_leases_expired", "Leases that were not renewed in time, counted by the leader."),
     ("txn_aborts", "kvstore_txn_aborts", "Attempts at a two-phase commit that this node gave up."),
     ("txn_commits", "kvstore_txn_commits", "Two-phase commits that this node coordinated."),
@@ -352,6 +353,7 @@ class Metrics:
         self.lock_refusals = 0
         self.read_snapshot_retries = 0
         self.read_snapshots = 0
+        self.scan_lock_rounds = 0
         self.leases_expired = 0
         self.txn_aborts = self.txn_commits = self.txn_resolved = 0
         self.watch_events = 0

@@ -20,8 +20,9 @@ from kvstore.base.resume_token import encode_token
 from kvstore.client.answers import unexpected
 from kvstore.client.dispatch.pending import ScanSpan
 from kvstore.client.dispatch.submitter import Submitter
-from kvstore.client.features.folders import ChildOptions, ChildReader, plan
+from kvstore.client.features.folders import ChildOptions, plan
 from kvstore.client.features.history import read_at
+from kvstore.client.features.walks import Reader
 from kvstore.client.keys import Key, checked_key, range_of
 from kvstore.client.lease_calls import remaining_ms
 from kvstore.operations import Found, Item, Page, Scan
@@ -126,15 +127,18 @@ class Snapshot(HistoryPin):
         key = checked_key(key)
         return await read_at(self._submitter, key, self._opened().revision_of(key), None, timeout)
 
+    def _pages(self, *, lifetimes: bool = False, **options: Unpack[ScanOptions]) -> Pages:
+        return Pages(self._submitter, self._opened, lifetimes=lifetimes, **options)
+
     async def scan(self, **options: Unpack[ScanOptions]) -> AsyncIterator[Item]:
-        pages = Pages(self._submitter, self._opened, **options)
+        pages = self._pages(**options)
         while pages.more:
             for item in (await pages.read()).items:
                 yield item
 
     async def scan_ttls(self, **options: Unpack[ScanOptions]) -> AsyncIterator[tuple[Item, float | None]]:
         """Like `scan`, with the seconds that each key's TTL or lease has left, or None."""
-        pages = Pages(self._submitter, self._opened, lifetimes=True, **options)
+        pages = self._pages(lifetimes=True, **options)
         while pages.more:
             for pair in await pages.read_timed():
                 yield pair
@@ -149,14 +153,16 @@ class Snapshot(HistoryPin):
     ) -> AsyncIterator[Child]:
         return aiter(self._child_reader(prefix, keys_only, timeout, options))
 
-    def _child_reader(self, prefix: Key, keys_only: bool, timeout: float | None, options: ChildOptions) -> ChildReader:
+    def _child_reader(
+        self, prefix: Key, keys_only: bool, timeout: float | None, options: ChildOptions
+    ) -> Reader[Child]:
         level, bounds, limit = plan(prefix, **options)
         own = self._opened().bounds(*range_of(prefix, None, None))
         read = partial(page_at, self._submitter, self._opened, keys_only=keys_only, timeout=timeout)
-        return ChildReader(Listing(level, bounds and overlap(*bounds, *own), limit), read)
+        return Reader(Listing(level, bounds and overlap(*bounds, *own), limit), read)
 
     async def count(self, **options: Unpack[RangeOptions]) -> int:
-        pages, total = Pages(self._submitter, self._opened, keys_only=True, **options), 0
+        pages, total = self._pages(keys_only=True, **options), 0
         while pages.more:
             total += len((await pages.read()).items)
         return total
@@ -200,12 +206,12 @@ class SyncSnapshot(SyncHistoryPin):
         return record
 
     def scan(self, **options: Unpack[ScanOptions]) -> Iterator[Item]:
-        pages = Pages(self._snapshot._submitter, self._snapshot._opened, **options)
+        pages = self._snapshot._pages(**options)
         while pages.more:
             yield from self._wait(pages.read()).items
 
     def scan_ttls(self, **options: Unpack[ScanOptions]) -> Iterator[tuple[Item, float | None]]:
-        pages = Pages(self._snapshot._submitter, self._snapshot._opened, lifetimes=True, **options)
+        pages = self._snapshot._pages(lifetimes=True, **options)
         while pages.more:
             yield from self._wait(pages.read_timed())
 

@@ -32,6 +32,7 @@ from kvstore.client.dispatch.submitter import MANY_BYTES, MANY_WINDOW, Submitter
 from kvstore.client.features.folders import plan
 from kvstore.client.features.history import HistoryReader
 from kvstore.client.features.ranges import PageOptions
+from kvstore.client.features.walks import KeyWalk
 from kvstore.client.fence import Fence
 from kvstore.client.forks import process_key
 from kvstore.client.keys import Bound, Key, Pairs, Value, keys_of, pairs_of, range_of
@@ -289,8 +290,8 @@ class SyncClient:
         while reader.more:
             yield from self._wait(reader.read(self._client._opened()))
 
-    def scan_at(self, time: datetime, **options: Unpack[ScanOptions]) -> Iterator[PastItem]:
-        pages = PastScan(time, **options)
+    def scan_at(self, time: datetime, *, consistent: bool = True, **options: Unpack[ScanOptions]) -> Iterator[PastItem]:
+        pages = PastScan(time, consistent=consistent, **options)
         while pages.more:
             yield from self._wait(pages.read(self._client._opened()))
 
@@ -428,36 +429,19 @@ class SyncClient:
         prefix: Key | None = None,
         start: Key | None = None,
         end: Key | None = None,
+        after: Key | None = None,
         limit: int | None = None,
         reverse: bool = False,
         keys_only: bool = False,
         page_keys: int = SCAN_KEYS_MAX,
         page_bytes: int = SCAN_BYTES_MAX,
+        consistent: bool = True,
         max_staleness: float | None = None,
         timeout: float | None = None,
     ) -> Iterator[Item]:
-        first, last = range_of(prefix, start, end)
-        left = limit
-        while left is None or left > 0:
-            page = self.scan_page(
-                start=first,
-                end=last,
-                limit=page_keys if left is None else min(page_keys, left),
-                bytes_max=page_bytes,
-                reverse=reverse,
-                keys_only=keys_only,
-                max_staleness=max_staleness,
-                timeout=timeout,
-            )
-            yield from page.items
-            if page.cursor is None:
-                return
-            if left is not None:
-                left -= len(page.items)
-            if reverse:
-                last = page.cursor
-            else:
-                first = page.cursor
+        bounds = range_of(prefix, start, end)
+        walk = KeyWalk(bounds, after=after, limit=limit, reverse=reverse, page_keys=page_keys, page_bytes=page_bytes)
+        return self._client._reader(walk, keys_only, None, consistent, max_staleness, timeout).blocking(self._wait)
 
     @overload
     def scan_page(self, *, ttls: Literal[True], **options: Unpack[PageOptions]) -> TimedPage: ...
@@ -502,11 +486,12 @@ class SyncClient:
         reverse: bool = False,
         keys_only: bool = False,
         at: datetime | None = None,
+        consistent: bool = True,
         max_staleness: float | None = None,
         timeout: float | None = None,
     ) -> Iterator[Child]:
         listing = Listing(*plan(prefix, delimiter=delimiter, after=after, limit=limit, reverse=reverse))
-        return self._client._child_reader(listing, keys_only, at, max_staleness, timeout).blocking(self._wait)
+        return self._client._reader(listing, keys_only, at, consistent, max_staleness, timeout).blocking(self._wait)
 
     def count(
         self,
@@ -514,11 +499,14 @@ class SyncClient:
         prefix: Key | None = None,
         start: Key | None = None,
         end: Key | None = None,
+        consistent: bool = True,
         max_staleness: float | None = None,
         timeout: float | None = None,
     ) -> int:
         return self._wait(
-            self._client.count(prefix=prefix, start=start, end=end, max_staleness=max_staleness, timeout=timeout)
+            self._client.count(
+                prefix=prefix, start=start, end=end, consistent=consistent, max_staleness=max_staleness, timeout=timeout
+            )
         )
 
     def delete_range(

@@ -89,6 +89,11 @@ class Upkeep:
     def on_peer_full(self, node: str) -> None:
         self._full_peers[node] = self._environment.clock.boot_ms() + FULL_PEER_MS
 
+    @property
+    def knows_full_disk(self) -> bool:
+        """Whether some shards may keep little history now."""
+        return self._environment.disk_full or bool(self._full_peers)
+
     def tick(self, now_ms: int) -> None:
         environment, wanted, alarms = self._environment, self._wanted, self._alarms
         self._full_peers = {node: until for node, until in self._full_peers.items() if until > now_ms}

@@ -7,7 +7,7 @@ from kvstore.base.memory import Memory
 from kvstore.node.components import NodeStores
 from kvstore.node.gossip import NodeGossip
 from kvstore.operations import Batch, Txn
-from kvstore.operations.snapshots import CheckCut, KeepHistory, RenewSnapshot, TakeCut, TakeSnapshot
+from kvstore.operations.snapshots import CheckCut, KeepHistory, RenewSnapshot, TakeCut, TakeMoment, TakeSnapshot
 from kvstore.operations.turns import TakeTurn
 from kvstore.placement.coordinator import Coordinator as NodeCoordinator
 from kvstore.placement.service import PlacementService
@@ -20,6 +20,7 @@ from kvstore.service.commit.turn_queue import TurnQueue
 from kvstore.service.gate import Gate
 from kvstore.service.handlers import Handlers
 from kvstore.service.lease_sweeper import LeaseSweeper
+from kvstore.service.moments import Moments
 from kvstore.service.shards import Shards
 from kvstore.service.snapshots import Snapshots
 from kvstore.state.past_scan import limit_overlays
@@ -87,5 +88,6 @@ def start_modules(shards: Shards, gate: Gate, cluster: str) -> Handlers:
     handlers.add(TakeCut, snapshots.take)
     handlers.add(CheckCut, snapshots.check)
     handlers.add(KeepHistory, snapshots.take)
+    handlers.add(TakeMoment, Moments(shards).take)
 
     return handlers

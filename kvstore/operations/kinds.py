@@ -43,6 +43,7 @@ from kvstore.operations.mirror import Mirror
 from kvstore.operations.past import PastRead, PastResult
 from kvstore.operations.snapshots import (
     ChangePin,
+    MomentTaken,
     PageAt,
     PinCut,
     PinHistory,
@@ -120,6 +121,7 @@ Result = (
     | Decision
     | Resolved
     | SnapshotTaken
+    | MomentTaken
     | PageAt
     | PastResult
     | LeaseResult

@@ -60,6 +60,8 @@ class TimeResolved(msgspec.Struct, array_like=True, tag=70, gc=False, frozen=Tru
     oldest_ms: int
     now_ms: int
     cursor: bytes | None  # the next start; None = the range (in this shard) is done
+    has_part: bool = True  # the shard may hold a part of a commit across shards, or have applied one since the time
+    has_merged_part: bool = False  # and another part of that commit may be in this shard, by a merge
 
 
 class TimedChange(Change, gc=False, frozen=True):

@@ -14,7 +14,7 @@ import msgspec
 
 from kvstore.base.errors import Invalid, InvalidResumeToken, TooLarge
 from kvstore.base.limits import LONG_KEY_BYTES_MAX
-from kvstore.base.position import Position
+from kvstore.base.position import Piece, Position
 from kvstore.base.resume_token import decode_token, encode_token
 from kvstore.operations.keys import Page, Scan
 from kvstore.operations.validation import check_read
@@ -87,6 +87,21 @@ class PinHistory(ChangePin, tag=57, gc=False):
     """Creates the pin of KeepHistory. ChangePin renews and removes it."""
 
 
+class TakeMoment(OfRange, tag=58, gc=False):
+    """Returns MomentTaken: a snapshot's position, without a pin. `ttl_ms` is unused."""
+
+    preferred: int | None = None  # a revision that the caller has just read the range's first shard at
+
+
+class ReadRevision(OfRange, tag=59, gc=False):
+    """Waits until no transaction writes to the range, and returns the shard's revision. Only nodes send it.
+
+    It returns `preferred` instead if no transaction can have been half applied at that revision.
+    """
+
+    preferred: int | None = None
+
+
 class ScanAt(Scan, tag=43, gc=False):
     """A Scan at a past revision. Returns PageAt, or None if the shard has more history to read: send it again."""
 
@@ -103,7 +118,14 @@ class SnapshotTaken(msgspec.Struct, array_like=True, tag=21, gc=False, frozen=Tr
     token: str
 
 
-SnapshotRead = TakeSnapshot | RenewSnapshot | TakeCut | CheckCut | KeepHistory | ReadPin | ScanAt
+class MomentTaken(msgspec.Struct, array_like=True, tag=58, gc=False, frozen=True):
+    pieces: list[Piece]  # with the range's end, a Position
+    lasts: bool  # False: the shards keep little or no history, so pin it and ask again
+
+
+SnapshotRead = (
+    TakeSnapshot | RenewSnapshot | TakeCut | CheckCut | KeepHistory | ReadPin | TakeMoment | ReadRevision | ScanAt
+)
 
 
 class SnapshotToken(NamedTuple):

@@ -223,14 +223,14 @@ class Queue[C: Client | SyncClient](Recipe[C]):
         for partition in await self._load(kv):
             now, end = partition.due_key(int(kv.time() * MICROSECONDS)), partition.due + b"\xff"
             held = early = 0
-            async for item in kv.scan(prefix=partition.claims):
+            async for item in kv.scan(prefix=partition.claims, consistent=False):
                 held += item.value >= now
-            async for item in kv.scan(start=now, end=end, limit=PAGE_KEYS):
+            async for item in kv.scan(start=now, end=end, limit=PAGE_KEYS, consistent=False):
                 early += not state_of(item).timed  # from a producer whose clock is ahead
-            ready += await kv.count(start=partition.due, end=now) + early
-            delayed += max(await kv.count(start=now, end=end) - held - early, 0)
+            ready += await kv.count(start=partition.due, end=now, consistent=False) + early
+            delayed += max(await kv.count(start=now, end=end, consistent=False) - held - early, 0)
             claimed += held
-            dead += await kv.count(prefix=partition.dead)
+            dead += await kv.count(prefix=partition.dead, consistent=False)
         return QueueCounts(ready, delayed, claimed, dead)
 
     @bridged
@@ -240,7 +240,7 @@ class Queue[C: Client | SyncClient](Recipe[C]):
         start = b"" if after is None else _checked_id(after) + b"\0"
         letters: list[DeadLetter] = []
         for partition in await self._load(kv):
-            async for item in kv.scan(start=partition.dead + start, end=partition.dead + b"\xff"):
+            async for item in kv.scan(start=partition.dead + start, end=partition.dead + b"\xff", consistent=False):
                 id, state = _dead_id(partition, item), state_of(item)
                 if (value := await kv.get(partition.body_key(id))) is not None:
                     letters.append(DeadLetter(id, value, state.attempts, state.error))

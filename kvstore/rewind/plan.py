@@ -22,7 +22,7 @@ from kvstore.remote.reporting import Progress
 from kvstore.runs.keys import ROOT as WORKFLOWS
 
 if TYPE_CHECKING:
-    from kvstore.client import Client
+    from kvstore.client import Client, Snapshot
 
 EXPIRY_SLACK_SECONDS = 60.0  # expiry times are estimates; closer ones count as equal
 SAMPLES_MAX = 5  # per outcome
@@ -189,13 +189,12 @@ class RewindPlan:
         return self._leases[lease]
 
 
-async def present_states(client: Client, start: bytes, end: bytes) -> AsyncIterator[State]:
-    """Needs no snapshot, because each write is conditional on its own key's revision."""
-    cursor: bytes | None = start
-    while cursor is not None:
-        page = await patiently(lambda: client.scan_page(start=cursor, end=end, ttls=True))  # noqa: B023
+async def present_states(client: Client, view: Snapshot) -> AsyncIterator[State]:
+    """From a snapshot, or the plan could undo one half of a transaction that commits during the preview."""
+    pages = view._pages(lifetimes=True)
+    while pages.more:
+        page = await patiently(pages.read)
         clock = client.real_time()
-        for item, ttl_ms, lease in zip(page.items, page.ttls_ms, page.leases or [0] * len(page.items), strict=True):
+        for item, (ttl_ms, lease) in zip(page.items, page.lifetimes, strict=True):
             expires = clock + ttl_ms / 1_000 if ttl_ms and not lease else 0
             yield State(item.key, item.value, expires, lease, item.mod_revision)
-        cursor = page.cursor

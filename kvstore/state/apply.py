@@ -49,7 +49,7 @@ from kvstore.operations import (
 )
 from kvstore.operations.clipping import fits
 from kvstore.operations.etcd import NestedTxn
-from kvstore.operations.snapshots import ChangePin, Lifetime, ReadPin
+from kvstore.operations.snapshots import ChangePin, Lifetime, ReadPin, ReadRevision
 from kvstore.operations.traits import Access
 from kvstore.operations.two_phase import Prepare
 from kvstore.state import change_limits
@@ -257,7 +257,7 @@ class Executor:
             case DeleteRange() | Scan():
                 start, end = self.bounds(operation.start, operation.end)
                 return self.start <= start <= end <= self.end
-            case Prepare() | ChangePin() | ReadPin():
+            case Prepare() | ChangePin() | ReadPin() | ReadRevision():
                 start, end = self.user_bounds
                 return start <= operation.key and (not end or b"" < operation.end <= end)
             case Restore():

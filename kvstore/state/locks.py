@@ -40,6 +40,14 @@ class Part(msgspec.Struct, array_like=True, gc=False, frozen=True, forbid_unknow
     otherwise: list[Intent]
 
 
+class LastPart(msgspec.Struct, array_like=True, frozen=True, forbid_unknown_fields=True):
+    """Upper bounds on when the shard last applied the writes of a Part. Reads use them to avoid half a commit."""
+
+    stamp: int
+    revision: int
+    merged_stamp: int = 0  # of a part that was prepared before a merge, so that the rest may be in this shard too
+
+
 class LocksMeta(msgspec.Struct, array_like=True, frozen=True, forbid_unknown_fields=True):
     parts: list[Part]
     commits: list[CommitRecord]
@@ -101,17 +109,18 @@ def _disjoint(accesses: Sequence[Access]) -> tuple[list[bytes], list[bytes]]:
 class Locks:
     """`parts` and `commits` are keyed by attempt id. Callers only read them."""
 
-    __slots__ = ("_by_key", "_held", "_undo", "_with_ranges", "commits", "parts", "releases", "size")
+    __slots__ = ("_by_key", "_held", "_undo", "_with_ranges", "commits", "last_part", "parts", "releases", "size")
 
     def __init__(self) -> None:
         self.parts: dict[bytes, tuple[Part, ...]] = {}
         self.commits: dict[bytes, CommitRecord] = {}
+        self.last_part: LastPart | None = None  # None before the rules of 0.7; `roll_back` restores it
         self.size = 0  # encoded bytes of both
         self.releases = 0  # local to this replica; rises whenever a lock is dropped
         self._held: dict[bytes, AccessSet] = {}
         self._by_key: dict[bytes, set[bytes]] = {}  # the attempts with a lock that starts at a key
         self._with_ranges: set[bytes] = set()  # the attempts with a lock on more than one key
-        self._undo: list[tuple[bytes, tuple[Part, ...], CommitRecord | None]] = []
+        self._undo: list[tuple[bytes, tuple[Part, ...], CommitRecord | None, LastPart | None]] = []
 
     @property
     def meta(self) -> LocksMeta | None:
@@ -135,7 +144,7 @@ class Locks:
 
     def update(self, attempt: bytes, parts: Iterable[Part], commit: CommitRecord | None) -> None:
         """Replace everything that the shard holds for an attempt, as part of an entry."""
-        self._undo.append((attempt, self.parts.get(attempt, ()), self.commits.get(attempt)))
+        self._undo.append((attempt, self.parts.get(attempt, ()), self.commits.get(attempt), self.last_part))
         self._replace(attempt, parts, commit)
 
     def end_entry(self) -> None:
@@ -143,7 +152,8 @@ class Locks:
 
     def roll_back(self) -> None:
         while self._undo:
-            self._replace(*self._undo.pop())
+            attempt, parts, commit, self.last_part = self._undo.pop()
+            self._replace(attempt, parts, commit)
 
     def split(self, key: bytes) -> LocksMeta:
         """Remove and return everything from `key` on."""

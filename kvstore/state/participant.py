@@ -38,7 +38,7 @@ from kvstore.operations.two_phase import (
 )
 from kvstore.state.apply import Executor
 from kvstore.state.conditional import BranchPlan, Evaluation, apply_intents
-from kvstore.state.locks import LOCKED, Part, narrowed, stored_bytes, wanted_by
+from kvstore.state.locks import LOCKED, LastPart, Part, narrowed, stored_bytes, wanted_by
 from kvstore.state.session import Answer
 from kvstore.state.sessions import Sessions
 
@@ -142,12 +142,21 @@ class Participant:
         elif parts:
             intents = [one for part in parts for one in (part.then if branch == "then" else part.otherwise)]
             revision = apply_intents(self._executor, intents, {})
+            if intents:
+                self._note_applied(parts)
             if attempt.anchor is None and (log := self._executor.log) is not None and log.takes_notes:
                 revision = self._executor.revision  # for a cut; see service/snapshots.py
             receipts = [Receipt(part.start, part.end, revision) for part in parts]
             self._store(attempt, {_receipt_seq(one): Resolved([one], None) for one in receipts})
         receipts = [result.receipts[0] for result in self._outcomes(attempt) if isinstance(result, Resolved)]
         return sorted(receipts, key=lambda one: one.start)
+
+    def _note_applied(self, parts: tuple[Part, ...]) -> None:
+        executor, last = self._executor, self._locks.last_part
+        if last is not None:
+            is_merged = any((part.start, part.end) != executor.user_bounds for part in parts)
+            merged_stamp = executor.stamp if is_merged else last.merged_stamp
+            self._locks.last_part = LastPart(executor.stamp, executor.revision, merged_stamp)
 
     def _committed(self, attempt: Attempt) -> Branch | None:
         if (record := self._locks.commits.get(attempt.id)) is not None:

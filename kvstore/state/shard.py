@@ -44,10 +44,12 @@ from kvstore.state.dispatch import dispatch
 from kvstore.state.exactly_once import ExactlyOnce
 from kvstore.state.history import History, Settings
 from kvstore.state.leases import Leases
+from kvstore.state.locks import LastPart
 from kvstore.state.maintenance import (
     NEVER_CORRECTED,
     RULES_0_4,
     RULES_0_5,
+    RULES_0_7,
     Compact,
     Configure,
     CorrectTime,
@@ -141,6 +143,7 @@ class ShardState:
         self.leases = self._executor.leases = Leases(store, self._executor, meta.leases)
         self.locks = self._executor.locks
         self.locks.absorb(meta.locks)
+        self.locks.last_part = meta.last_part
         self._recorder = Recorder(self._executor, meta.history)
         self._sessions = Sessions(
             meta.limits, meta.floor, answers_over=meta.answers_over, answer_bytes_over=meta.answer_bytes_over
@@ -377,7 +380,10 @@ class ShardState:
     def _maintain(self, command: Maintain) -> None:
         for step in command.steps():
             if isinstance(step, Configure | Compact):
+                rules = self.rules
                 self._recorder.retain(step)
+                if rules < RULES_0_7 <= self.rules:  # any earlier entry may have applied one
+                    self.locks.last_part = LastPart(self._executor.stamp, self.revision)
                 if self.deletion is not None and isinstance(step, Compact) and 0 < step.keep_bytes < self.deletion.size:
                     self._executor.deletion = large_delete.without_history(self.deletion)  # a disk is full
             elif isinstance(step, DeleteMore):
@@ -454,6 +460,7 @@ class ShardState:
             rules=self.rules,
             corrected=self._stored_correction,
             site_epoch=self.site_epoch,
+            last_part=self.locks.last_part,
         )
         members = conf_to_tuple(first_members(right))
         image = ShardImage(FOUNDING_INDEX, FOUNDING_TERM, members, encode_meta(meta))
@@ -548,6 +555,10 @@ class ShardState:
         self.timers.absorb(source.timers)
         self.leases.absorb(source.leases)
         self.locks.absorb(source.locks.meta)
+        if self.rules >= RULES_0_7:
+            lasts = [half.locks.last_part or LastPart(half.stamp, 0) for half in (self, source)]
+            merged_stamp = max(last.merged_stamp for last in lasts)
+            self.locks.last_part = LastPart(max(last.stamp for last in lasts), self.revision, merged_stamp)
         self._flushed_bytes += source._flushed_bytes
         self._frozen_bytes += source._frozen_bytes
         executor.fresh_bytes += source._executor.fresh_bytes
@@ -687,6 +698,7 @@ class ShardState:
             deletion=self.deletion,
             corrected=self._stored_correction,
             site_epoch=self.site_epoch,
+            last_part=self.locks.last_part,
         )
         conf_state = conf_to_tuple(self.conf_state)
         blocks = () if self.history is None else self.history.blocks()

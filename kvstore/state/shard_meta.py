@@ -15,7 +15,7 @@ from kvstore.base.shards import ShardDescriptor
 from kvstore.state.deletion import Deletion
 from kvstore.state.history import History, Settings
 from kvstore.state.leases import LeasesMeta
-from kvstore.state.locks import LocksMeta
+from kvstore.state.locks import LastPart, LocksMeta
 from kvstore.state.maintenance import CorrectTime
 from kvstore.state.timers import TimersMeta
 from raft.types import ConfState
@@ -97,6 +97,7 @@ class ShardMeta(msgspec.Struct, array_like=True, frozen=True, forbid_unknown_fie
     deletion: Deletion | None = None  # the large delete in progress
     corrected: CorrectTime | None = None  # the last one that took effect
     site_epoch: int = 0  # see mirror.py
+    last_part: LastPart | None = None  # None before the rules of 0.7
 
 
 _FIELDS_ALWAYS = ShardMeta.__struct_fields__.index("merging")

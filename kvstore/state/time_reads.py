@@ -29,6 +29,7 @@ from kvstore.operations.past import (
     too_old,
 )
 from kvstore.operations.snapshots import PageAt
+from kvstore.operations.traits import Access
 from kvstore.state.apply import Executor
 from kvstore.state.change_log import INDEX, decode_block, is_note, plain
 from kvstore.state.divided import Divided
@@ -98,7 +99,17 @@ class TimeReader(HistoryReader):
                     f"The state at {format_ms(read.time_ms)} is unknown, because the store's time was wrong then. "
                     f"Choose a time before the clocks went wrong, or after {format_ms(correction.time_ms)}.",
                 )
-        return TimeResolved(revision, self._oldest_ms(), self._real(now_ms), cursor)
+        parts = self._parts_since(read.time_ms, bounds[0], cursor or bounds[1])
+        return TimeResolved(revision, self._oldest_ms(), self._real(now_ms), cursor, *parts)
+
+    def _parts_since(self, time_ms: int, start: bytes, end: bytes) -> tuple[bool, bool]:
+        """`has_part` and `has_merged_part` of TimeResolved."""
+        locks, last = self._shard.locks, self._shard.locks.last_part
+        if last is None:
+            return True, False
+        held = [part for one in locks.holders([Access(start, end, False)]) for part in locks.parts[one.id]]
+        is_merged = any((part.start, part.end) != self._shard.user_bounds for part in held)
+        return bool(held) or self._real(last.stamp) >= time_ms, is_merged or self._real(last.merged_stamp) >= time_ms
 
     def _first_keys(self, bounds: tuple[bytes, bytes], time_ms: int) -> tuple[list[Span], bytes | None]:
         """The first key's spans that reach the time, and the first key of the range that has other such spans."""

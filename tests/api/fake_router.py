@@ -20,13 +20,13 @@ from kvstore.base.shards import Route
 from kvstore.base.time_corrections import UNCORRECTED
 from kvstore.base.versions import ClusterVersion
 from kvstore.operations import Mutation, ReadOperation, Result, decode_mutations, decode_reads, first_key
-from kvstore.operations.snapshots import SnapshotTaken, TakeSnapshot
+from kvstore.operations.snapshots import SnapshotTaken, TakeMoment, TakeSnapshot
 from kvstore.service.service import Service
 from kvstore.state.apply import STALE_ROUTE
 from kvstore.state.command import Write
 from kvstore.wire.stream import LINEARIZABLE, Mutate, Read, Refused, Results, Routes
 from tests.api.fake_watch import FakeSource
-from tests.state.memory_shard import MemoryShard, Records, memory_store
+from tests.state.memory_shard import MemoryShard, Records, memory_store, moment_of
 
 STAMP_MS = 1_700_000_000_000
 NO_OPERATIONS = msgspec.Raw(b"\x90")
@@ -67,6 +67,8 @@ class Shards:
     def read(self, operation: ReadOperation) -> Result:
         if isinstance(operation, TakeSnapshot):  # the service takes snapshots, not a shard
             return SnapshotTaken("token")
+        if isinstance(operation, TakeMoment):
+            return moment_of(self._shards, operation)
         return self._shard_of(operation).read([operation])[0]
 
     def _shard_of(self, operation: Mutation | ReadOperation) -> MemoryShard:

@@ -28,6 +28,7 @@ from kvstore.operations import (
     decode_reads,
     first_key,
 )
+from kvstore.operations.snapshots import TakeMoment
 from kvstore.operations.turns import TakeTurn
 from kvstore.replica.routes import routes_of_keys
 from kvstore.state.apply import STALE_ROUTE
@@ -53,7 +54,7 @@ from kvstore.wire.stream import (
     Writes,
     Written,
 )
-from tests.state.memory_shard import MemoryShard, memory_store
+from tests.state.memory_shard import MemoryShard, memory_store, moment_of
 
 LOOK_SECONDS = 0.02  # how often a waiting GetRoutes checks for a change
 
@@ -222,6 +223,8 @@ class Node:
             reads = decode_reads(frame.operations, self.cluster.limits)
         except KVError as error:
             return self._refuse(frame, error.code, ())
+        if isinstance(reads[0], TakeMoment):
+            return Results(frame.id, stamp, [moment_of(self.cluster.shards.values(), reads[0])])
         if stale_read:
             return Results(frame.id, stamp, shard.read(reads), applied=shard.state.revision, age_ms=7)
         return Results(frame.id, stamp, shard.read(reads))

@@ -114,6 +114,7 @@ FOR_NODES = [
     snapshots.PinCut(0, b"a/", b"a0", 1_000, bytes(16), True),
     snapshots.PinHistory(0, b"a/", b"a0", 1_000, bytes(16), True),
     snapshots.ReadPin(0, b"a/", b"a0", 0, bytes(16)),
+    snapshots.ReadRevision(0, b"a/", b"a0", 0),
 ]
 OPERATIONS += [(one, set()) for one in FOR_NODES]
 RANGES = [(b"a0", READERS | {"prefix"}), (b"a0\0", READERS), (b"", READERS)]  # by end; all start at a/
@@ -127,6 +128,7 @@ for end, readers in RANGES:
         (snapshots.ScanAt(0, b"a/", end), readers),
         *[(kind(0, b"a/", end), readers) for kind in (past.ResolveTime, past.ScanPast, past.RangeHistory)],
         (snapshots.TakeSnapshot(0, b"a/", end, 1_000), readers),
+        (snapshots.TakeMoment(0, b"a/", end, 0), readers),
         (snapshots.KeepHistory(0, b"a/", end, 1_000), readers),
         (snapshots.RenewSnapshot(0, b"a/", end, 0, SNAPSHOT), readers),
         (ops.Txn(0, [ops.RangeIs(b"a/", end, [])], []), readers),

@@ -4,8 +4,10 @@ from collections.abc import Iterator, Mapping, Sequence
 
 import msgspec
 
+from kvstore.base.key_ranges import overlap
 from kvstore.base.shards import user_bounds
 from kvstore.operations import Found, Mutation, ReadOperation, Result
+from kvstore.operations.snapshots import MomentTaken, TakeMoment
 from kvstore.state.apply import STALE_ROUTE
 from kvstore.state.command import BarMerge, CommitMerge, DecodedWrite, Maintain, PrepareMerge, Split, Write
 from kvstore.state.history import Settings
@@ -116,3 +118,9 @@ class MemoryShard:
 
     def _next_entry(self, stamp: int = 0) -> tuple[int, int, int]:
         return self.state.applied_index + 1, TERM, stamp
+
+
+def moment_of(shards, request: TakeMoment) -> MomentTaken:
+    """What a node's service would find. These shards apply nothing meanwhile."""
+    parts = [(overlap(one.start, one.end, request.start, request.end), one.state.revision) for one in shards]
+    return MomentTaken(sorted([(bounds[0], revision) for bounds, revision in parts if bounds]), True)

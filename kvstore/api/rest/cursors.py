@@ -17,7 +17,8 @@ from kvstore.base.limits import LONG_KEY_BYTES_MAX
 from kvstore.base.shards import Route
 from kvstore.base.url_base64 import from_url_base64, to_url_base64
 
-_TOKEN_VERSION = 1
+_PLAIN, _WITH_REVISION = 1, 3  # the first byte of a cursor; that of a list of changes is 2
+_REVISION_BYTES = 8
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -79,23 +80,33 @@ def rest_of(span: Span, piece: Piece, cursor: bytes | None, *, reverse: bool) ->
     return None if not end or end == span.end else Span(start=end, end=span.end)
 
 
-def encode_cursor(rest: Span | None, *, reverse: bool) -> str | None:
-    """An opaque token holding a format version, the direction and the next position."""
+def encode_cursor(rest: Span | None, *, reverse: bool, revision: int | None = None) -> str | None:
+    """An opaque token holding a format, the direction, perhaps the revision to read at, and the next position."""
     if rest is None:
         return None
     position = rest.end if reverse else rest.start
-    return to_url_base64(bytes((_TOKEN_VERSION, reverse)) + position)
+    if revision is None:
+        return to_url_base64(bytes((_PLAIN, reverse)) + position)
+    return to_url_base64(bytes((_WITH_REVISION, reverse)) + revision.to_bytes(_REVISION_BYTES) + position)
 
 
-def resume(span: Span, token: bytes, *, reverse: bool) -> Span:
-    """The span that is left at a cursor. Raises Invalid when the token was not made for this range."""
+def decode_cursor(token: bytes, *, reverse: bool) -> tuple[bytes, int | None]:
+    """The position and the revision. Raises Invalid."""
     try:
         data = from_url_base64(token)
     except ValueError:
         data = b""
-    position = data[2:]
-    if not position or len(position) > LONG_KEY_BYTES_MAX + 1 or data[:2] != bytes((_TOKEN_VERSION, reverse)):
+    position, revision = data[2:] if data[:2] == bytes((_PLAIN, reverse)) else b"", None
+    if data[:2] == bytes((_WITH_REVISION, reverse)):
+        position, revision = data[2 + _REVISION_BYTES :], int.from_bytes(data[2 : 2 + _REVISION_BYTES])
+    if not position or len(position) > LONG_KEY_BYTES_MAX + 1 or (revision or 0) >= 1 << 63:
         raise Invalid("invalid cursor; pass the cursor from the previous page unchanged")
+    return position, revision
+
+
+def resume(span: Span, token: bytes, *, reverse: bool) -> Span:
+    """The span that is left at a cursor. Raises Invalid when the token was not made for this range."""
+    position, _ = decode_cursor(token, reverse=reverse)
     if position < span.start or (span.end and position > span.end):
         raise Invalid("the cursor is outside the range; repeat the same prefix, start, end and reverse")
     if reverse:

@@ -159,6 +159,7 @@ def _data_schemas() -> Json:
     }
     cursor = {"type": ["string", "null"], "description": "Pass it with the same query to continue. Null at the end."}
     page = {"cursor": cursor, "revision": _COUNT}
+    loose = {"consistent": {"const": False, "description": "Present if the pages together may not be one moment."}}
     ttl = {"type": ["number", "null"], "description": "Seconds left, or null if the key does not expire."}
     put = {**_object({"type": {"const": "put"}, **revisions}, value), **_one_of(*value)}
     delete = _object({"type": {"const": "delete"}, "mod_revision": _COUNT})
@@ -167,17 +168,18 @@ def _data_schemas() -> Json:
         "KeyValue": item,
         "PutDone": _object({"revision": _COUNT}),
         "DeleteDone": _object({"deleted": {"type": "boolean"}, "revision": {**_COUNT, "description": "0 = absent"}}),
-        "Page": _object({"items": {"type": "array", "items": reference("KeyValue")}, **page}),
-        "KeyPage": _object({"items": {"type": "array", "items": reference("KeyOnly")}, **page}),
+        "Page": _object({"items": {"type": "array", "items": reference("KeyValue")}, **page}, loose),
+        "KeyPage": _object({"items": {"type": "array", "items": reference("KeyOnly")}, **page}, loose),
         "KeyOnly": {**_object(revisions, key), **_one_of(*key)},
-        "Counted": _object({"count": _COUNT, "cursor": cursor}),
+        "Counted": _object({"count": _COUNT, "cursor": cursor}, loose),
         "Folder": {**_object({}, key), **_one_of(*key), "description": "A prefix that ends with the delimiter."},
         "FolderPage": _object(
             {
                 "items": {"type": "array", "items": {**_object(revisions, {**key, **value}), **_one_of(*key)}},
                 "folders": _array(reference("Folder")),
                 "cursor": cursor,
-            }
+            },
+            loose,
         ),
         "ScanResult": {"anyOf": [reference(name) for name in ("Page", "KeyPage", "FolderPage", "Counted")]},
         "Ttl": _object({"ttl": ttl}, {"lease": _COUNT}),

@@ -15,7 +15,7 @@ import click
 
 from kvstore.backup.scratch import ScratchFailed
 from kvstore.base import documents
-from kvstore.base.errors import KVError, QuotaExceeded
+from kvstore.base.errors import KVError, NotOneMoment, QuotaExceeded
 from kvstore.base.text import bytes_text, counted, duration_text
 from kvstore.base.times import format_ms, to_ms
 from kvstore.cli.backups.storage_options import Storage, history_option, storage_options
@@ -28,6 +28,7 @@ from kvstore.cli.render import note, print_json, warn
 from kvstore.cli.target import Target, kvctl_command
 from kvstore.remote import failure
 from kvstore.remote.failure import CommandFailed
+from kvstore.remote.overload import patiently
 from kvstore.rewind.past import Past, from_archive, from_history, keeping_history
 from kvstore.rewind.plan import ACTIONS, SKIPS, RewindPlan, Selection, present_states
 from kvstore.rewind.run import Rewind
@@ -66,6 +67,11 @@ _SKIPPED = {
 @click.option("--include-leased", is_flag=True, help="Also rewind keys that had or have a lease.")
 @click.option("--include-workflows", is_flag=True, help="Also rewind workflows/, which can make steps run again.")
 @click.option("--include-queues", is_flag=True, help="Also rewind queues, which delivers acknowledged messages again.")
+@click.option(
+    "--consistent/--no-consistent",
+    default=True,
+    help="Refuse, or accept, a time at which the shards' history may hold only a part of a transaction.",
+)
 @click.option("--dry-run", is_flag=True, help="Only print the preview.")
 @click.option("--yes", is_flag=True, help="Skip the confirmation prompt.")
 @history_option
@@ -77,6 +83,7 @@ async def rewind(
     url: str | None,
     history: str | None,
     storage: Storage,
+    consistent: bool,
     dry_run: bool,
     yes: bool,
     **flags: Any,
@@ -91,6 +98,8 @@ async def rewind(
         raise click.UsageError("--history selects a history of an archive, so it needs --from")
     if url is None and storage.keys is not None:
         warn("without --from, the encryption key is not used")
+    if url is not None and not consistent:
+        raise click.UsageError("an archive's cut is always one moment: omit --no-consistent")
     if not (yes or dry_run or sys.stdin.isatty()):
         raise click.UsageError("there is no terminal to confirm on: check with --dry-run, and then pass --yes")
     async with target.client() as client:
@@ -100,11 +109,13 @@ async def rewind(
                 async with keeping_history(client, start, end) if url is None else contextlib.nullcontext():
                     keyspace = await _describe(target)
                     if url is None:
-                        past = from_history(client, start, end, to)
+                        past = from_history(client, start, end, to, consistent=consistent)
                     else:
                         store = await in_daemon_thread(lambda: storage.open_history(url, history))
                         past = await from_archive(url, store, target.keyspace, start, end, to)
-                    await plan.compare(past.states, present_states(client, start, end), progress)
+                    async with contextlib.AsyncExitStack() as stack:
+                        view = await patiently(lambda: stack.enter_async_context(client.snapshot(start=start, end=end)))
+                        await plan.compare(past.states, present_states(client, view), progress)
             asks = bool(plan.writes) and not (yes or dry_run)
             for line in _preview(target, past, plan, to) if asks or not target.json else ():
                 click.echo(line, err=target.json or (asks and not sys.stdout.isatty()))
@@ -149,7 +160,9 @@ def _previewing(target: Target) -> Iterator[None]:
         yield
     except KVError as error:
         failed = failure.from_error(error, reading=True)
-        if failed.code == "COMPACTED":
+        if isinstance(error, NotOneMoment):
+            failed.hint = "Read an archive with --from, or accept half-applied transactions with --no-consistent"
+        elif failed.code == "COMPACTED":
             failed.hint = "Choose a later time, or read an archive with --from"
         elif failed.code == "NOT_FOUND":
             failed.hint = f"To bring back a deleted keyspace, use kvctl restore URL --at TIME --only {target.keyspace}"
@@ -161,7 +174,7 @@ def _previewing(target: Target) -> Iterator[None]:
 def _preview(target: Target, past: Past, plan: RewindPlan, to: datetime) -> Iterator[str]:
     yield f"rewind keyspace {target.keyspace} to {format_ms(past.moment_ms)}"
     if past.source == "history":
-        yield "source: the shards' history; each shard has its own moment, so a transaction at that time may be divided"
+        yield "source: the shards' history"
     else:
         yield f"source: the archive's last cut at or before {format_ms(to_ms(to))}"
     for outcome in (*ACTIONS, *SKIPS):

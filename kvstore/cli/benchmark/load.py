@@ -116,7 +116,7 @@ class Load:
             return client.put(key, values[key[-1] % VALUES])
 
         async def scan(operation: Operation) -> None:
-            async for _ in client.scan(start=operation[1], limit=operation[2]):
+            async for _ in client.scan(start=operation[1], limit=operation[2], consistent=False):
                 pass
 
         async def read_modify_write(operation: Operation) -> None:

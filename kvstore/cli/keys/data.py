@@ -59,11 +59,11 @@ KEY = Bytes()
 VALUE = Bytes(stdin=True)
 BYTES_HELP = "Pass a binary key or value in base64, as in @base64:AAEC."
 TIME_HELP = 'TIME is RFC 3339 with a zone, such as 2026-03-01T14:05:00Z, or a duration such as "20m ago".'
-at_option = click.option(
-    "--at",
-    type=parse_time,
-    metavar="TIME",
-    help="Read from history, as of just before TIME. That is a separate moment in each shard.",
+at_option = click.option("--at", type=parse_time, metavar="TIME", help="Read from history, as of just before TIME.")
+consistent_option = click.option(
+    "--consistent/--no-consistent",
+    default=True,
+    help="Show one moment or fail; or let each page and shard have its own.",
 )
 ttl_option = click.option(
     "--ttl", type=parse_ttl, metavar="TIME", help="Delete the key after TIME, such as 30, 30s or 5m. [never]"
@@ -301,6 +301,7 @@ async def incr(target: Target, key: bytes, delta: int, ttl: float | None) -> Non
 @click.option("--reverse", is_flag=True, help="List in descending order.")
 @click.option("--keys-only", is_flag=True, help="Print one key per line, without fetching values.")
 @at_option
+@consistent_option
 @kvctl_command
 async def scan(
     target: Target,
@@ -311,6 +312,7 @@ async def scan(
     reverse: bool,
     keys_only: bool,
     at: datetime | None,
+    consistent: bool,
 ) -> None:
     """List keys with their values.
 
@@ -320,7 +322,15 @@ async def scan(
     async with target.client() as client:
         try:
             read = client.scan if at is None else partial(client.scan_at, at)
-            found = read(prefix=prefix, start=start, end=end, limit=limit + 1, reverse=reverse, keys_only=keys_only)
+            found = read(
+                prefix=prefix,
+                start=start,
+                end=end,
+                limit=limit + 1,
+                reverse=reverse,
+                keys_only=keys_only,
+                consistent=consistent,
+            )
             items: list[Item] = [item async for item in found]
         except KVError as error:
             raise failure.from_error(error, reading=True) from None
@@ -351,15 +361,13 @@ def _print_items(items: list[Item]) -> None:
 
 @click.command(epilog=BYTES_HELP + "\n\n\b\nExamples:\n  kvctl count\n  kvctl count --prefix user/")
 @range_options
+@consistent_option
 @kvctl_command
-async def count(target: Target, prefix: bytes | None, start: bytes | None, end: bytes | None) -> None:
-    """Count the keys of a keyspace or a range.
-
-    The nodes count page by page, so the result is not a snapshot.
-    """
+async def count(target: Target, prefix: bytes | None, start: bytes | None, end: bytes | None, consistent: bool) -> None:
+    """Count the keys of a keyspace or a range."""
     check_range(prefix=prefix, start=start, end=end)
     async with target.client() as client:
-        total = await reading(client.count(prefix=prefix, start=start, end=end))
+        total = await reading(client.count(prefix=prefix, start=start, end=end, consistent=consistent))
     if target.json:
         print_json({"count": total})
     else:

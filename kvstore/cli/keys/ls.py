@@ -9,7 +9,7 @@ from datetime import datetime
 import click
 
 from kvstore.base.errors import KVError
-from kvstore.cli.keys.data import BYTES_HELP, KEY, TIME_HELP, at_option
+from kvstore.cli.keys.data import BYTES_HELP, KEY, TIME_HELP, at_option, consistent_option
 from kvstore.cli.records import field, readable, record, typed
 from kvstore.cli.render import note, print_json
 from kvstore.cli.target import Target, kvctl_command
@@ -33,9 +33,17 @@ from kvstore.remote import failure
 )
 @click.option("--reverse", is_flag=True, help="List in descending order.")
 @at_option
+@consistent_option
 @kvctl_command
 async def ls(
-    target: Target, prefix: bytes, delimiter: bytes, after: bytes | None, limit: int, reverse: bool, at: datetime | None
+    target: Target,
+    prefix: bytes,
+    delimiter: bytes,
+    after: bytes | None,
+    limit: int,
+    reverse: bool,
+    at: datetime | None,
+    consistent: bool,
 ) -> None:
     """List the keys and folders under a prefix.
 
@@ -45,7 +53,14 @@ async def ls(
     async with target.client() as client:
         try:
             found = client.children(
-                prefix, delimiter=delimiter, after=after, limit=limit + 1, reverse=reverse, keys_only=True, at=at
+                prefix,
+                delimiter=delimiter,
+                after=after,
+                limit=limit + 1,
+                reverse=reverse,
+                keys_only=True,
+                at=at,
+                consistent=consistent,
             )
             children = [child async for child in found]
         except KVError as error:

@@ -1,17 +1,12 @@
-"""The client's side of `children`: its arguments, and the reader that runs the scans of `operations.folders`."""
+"""The arguments of `children`, which become a walk of `operations.folders`."""
 
-from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Iterator
 from dataclasses import replace
 from operator import index
-from typing import Any, TypedDict
+from typing import TypedDict
 
 from kvstore.base.errors import Invalid
 from kvstore.client.keys import Key, checked_key, range_of, to_bytes
-from kvstore.operations import Page, Scan
-from kvstore.operations.folders import Bounds, Child, Level, Listing
-
-ReadPage = Callable[[Scan], Awaitable[Page]]
-"""Runs one scan. The page's cursor continues into the next shard."""
+from kvstore.operations.folders import Bounds, Level
 
 
 class ChildOptions(TypedDict, total=False):
@@ -38,23 +33,3 @@ def plan(
         return level, level.beyond(after, bounds), limit
     # The key's successor is a byte longer, and the client does not know whether the keyspace accepts such a bound.
     return replace(level, hidden=after), (after, bounds[1]), limit
-
-
-class ChildReader:
-    """One listing, for `async for`. `blocking` gives the same children to a thread."""
-
-    def __init__(self, listing: Listing, read_page: ReadPage) -> None:
-        self._listing = listing
-        self._read_page = read_page
-
-    async def _read(self) -> list[Child]:
-        return self._listing.take(await self._read_page(self._listing.request()))
-
-    async def __aiter__(self) -> AsyncIterator[Child]:
-        while self._listing.more:
-            for child in await self._read():
-                yield child
-
-    def blocking(self, wait: Callable[[Coroutine[Any, Any, list[Child]]], list[Child]]) -> Iterator[Child]:
-        while self._listing.more:
-            yield from wait(self._read())

@@ -132,7 +132,7 @@ class Gatekeeper:
         return Contents(next((item for item in items if item.key == gate.state), None), slots, starts, waiters, more)
 
     async def _scan(self, prefix: bytes, limit: int | None) -> list[Item]:
-        return [item async for item in self._kv.scan(prefix=prefix, limit=limit)]
+        return [item async for item in self._kv.scan(prefix=prefix, limit=limit, consistent=False)]
 
     async def _free_orphan(self, gate: Gate, contents: Contents) -> bool:
         """Check one slot or reservation. Deleting a run's keys directly, or with release 0.3.0, leaves them behind."""

@@ -67,7 +67,7 @@ class Policies:
 
     async def _names(self) -> list[str]:
         """A workflow without a policy has no waiters that a review has seen."""
-        stored = self._kv.scan(prefix=gates.POLICIES, keys_only=True)
+        stored = self._kv.scan(prefix=gates.POLICIES, keys_only=True, consistent=False)
         return [name async for item in stored if (name := keys.unescape(item.key.removeprefix(gates.POLICIES)))]
 
     async def _reconcile(self) -> None:

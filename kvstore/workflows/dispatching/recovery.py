@@ -90,7 +90,9 @@ class Recovery:
     async def _progressed(self, run: Run) -> bool:
         keys = RunKeys(run.id)
         owner = await self._kv.get_record(keys.owner)
-        revisions = [item.mod_revision async for item in self._kv.scan(prefix=keys.journal, keys_only=True)]
+        revisions = [
+            item.mod_revision async for item in self._kv.scan(prefix=keys.journal, keys_only=True, consistent=False)
+        ]
         return owner is not None and max(revisions, default=0) > owner.create_revision
 
     def _after_crash(self, run: Run, crashes: int) -> Run:

@@ -162,7 +162,7 @@ class StepLimits:
         return _View(unchanged(keys.turn, turn), starts, waiting, overdue, free, free_at)
 
     async def _scan(self, prefix: bytes, limit: int) -> list[Item]:
-        return [item async for item in self._kv.scan(prefix=prefix, limit=limit)] if limit else []
+        return [item async for item in self._kv.scan(prefix=prefix, limit=limit, consistent=False)] if limit else []
 
     def _wake_soon(self, step: str, limit: Limit) -> None:
         """One task looks after each line, until every run that it has woken has asked again or is overdue."""
