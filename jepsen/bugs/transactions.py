@@ -91,6 +91,20 @@ BUGS = (
         world=Store("txn-append", (), _OVERLAPPING, ground=(_LATE_RESOLVE,)),
     ),
     Bug(
+        name="scan-of-several-moments",
+        says="A scan takes the shards' revisions, read one after another, for one moment.",
+        seen="classic (read skew)",
+        patches=(Edit("kvstore.service.moments:Moments._find", "len(pieces) == 1 or", "pieces or"),),
+        world=Store("txn-bank", (), {**_OVERLAPPING, "rate": 120.0}),
+    ),
+    Bug(
+        name="past-divides-a-commit",
+        says="A read at a past time ignores the parts of commits that shards have applied since.",
+        seen="classic (read skew)",
+        patches=(Edit("kvstore.state.participant:Participant._resolve", "self._note_applied(parts)", "pass"),),
+        world=Store("txn-bank", (), _OVERLAPPING),
+    ),
+    Bug(
         name="renewal-lost-to-expiry",
         says="An expiry that was proposed before a renewal was applied still ends the lease.",
         seen="classic",

@@ -1,14 +1,15 @@
 """The base of workloads whose operations span shards."""
 
 import asyncio
-from collections.abc import Awaitable, Iterable, Sequence
+from collections.abc import AsyncIterator, Awaitable, Iterable, Sequence
 
 from jepsen.workloads.base import Workload
 from kvstore.client import Client, Transaction
-from kvstore.operations import Found
+from kvstore.operations import Found, Item
 
 SLOTS = 8
-ATOMIC_READS = ("transact", "batch", "snapshot")
+ATOMIC_READS = ("transact", "batch", "snapshot", "scan")
+PAGE_KEYS = 2  # so that a scan takes several pages in a shard too
 
 
 class CrossShard(Workload):
@@ -38,12 +39,19 @@ class CrossShard(Workload):
         if method == "snapshot":
             async with client.snapshot(prefix=f"{self.name}/") as view:
                 return await together(map(view.get_record, keys))
+        if method == "scan":
+            return await records_of(client.scan(prefix=f"{self.name}/", page_keys=PAGE_KEYS), keys)
         if method == "plain":
             return await together(map(client.get_record, keys))
         batch = client.batch()
         for key in keys:
             batch.get(key)
         return [result if isinstance(result, Found) else None for result in (await batch.commit()).results]
+
+
+async def records_of(items: AsyncIterator[Item], keys: Sequence[str]) -> list[Found | None]:
+    found = {one.key: Found(one.value, one.mod_revision, one.create_revision, one.version) async for one in items}
+    return [found.get(key.encode()) for key in keys]
 
 
 async def together(reads: Iterable[Awaitable[Found | None]]) -> list[Found | None]:

@@ -16,7 +16,7 @@ from jepsen.checker.formats.jsonl import CONFLICT, HistoryWriter
 from kvstore.base.errors import Conflict, KVError
 from kvstore.client import Contention
 
-READS = frozenset({"read", "scan", "history", "ttl", "poll", "drain"})
+READS = frozenset({"read", "scan", "past", "history", "ttl", "poll", "drain"})
 """Read-only operations."""
 
 

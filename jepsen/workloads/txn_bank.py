@@ -1,26 +1,30 @@
-"""Transfers between accounts in different shards, beside plain writes, snapshots and a watch.
+"""Transfers between accounts in different shards, beside plain writes, snapshots, scans, past reads and a watch.
 
     transfer  [source, target, amount]
     deposit   [account]                  a plain increment by DEPOSIT
     read      [account, ...]             returns [balance, version] of each
+    past      milliseconds ago           returns the same of all accounts, or of none if they did not exist yet
 
 An operation's key names the API that it uses. Versions count an account's writes, which exposes a transfer that was
 applied twice, late, or despite a definite failure.
 """
 
 from collections.abc import Iterator, Sequence
+from datetime import UTC, datetime
 from typing import Any
 
 from jepsen.checker.history import History, Operation
 from jepsen.workloads.base import Complaint, Judgement, NotDone, results
 from jepsen.workloads.counting import Observation, check_counter
-from jepsen.workloads.cross_shard import ATOMIC_READS, SLOTS, CrossShard
+from jepsen.workloads.cross_shard import ATOMIC_READS, PAGE_KEYS, SLOTS, CrossShard
 from jepsen.workloads.observer import Observer, check_events
 from jepsen.workloads.recorder import Answer, Op
-from kvstore.base.errors import Conflict
+from kvstore.base.errors import Compacted, Conflict, Invalid
 from kvstore.client import Client, Transaction
+from kvstore.operations import Put
 
 BALANCE = 100
+PAST_MS_MAX = 1_000
 DEPOSIT = 1_000_000
 """Deposits are never transferred, so a balance's remainder is the money that circulates."""
 
@@ -33,8 +37,7 @@ class TxnBank(CrossShard):
         await super().setup(client)
         self._observer = Observer(self)
         await self._observer.start()
-        for account in range(SLOTS):
-            await client.put(self.slot(account), str(BALANCE))
+        await client.batch([Put(0, self.slot(account).encode(), b"%d" % BALANCE) for account in range(SLOTS)])
 
     def next(self) -> Op:
         rng = self.rng
@@ -44,8 +47,9 @@ class TxnBank(CrossShard):
             Op("read", rng.choice(ATOMIC_READS), accounts),
             Op("read", "plain", accounts[:3]),
             Op("deposit", "plain", accounts[:1]),
+            Op("past", None, rng.choice((0, rng.randrange(PAST_MS_MAX)))),
         )
-        return rng.choices(choices, (45, 20, 15, 20))[0]
+        return rng.choices(choices, (40, 25, 10, 15, 10))[0]
 
     def final(self) -> Sequence[Op]:
         return [*(Op("read", method, list(range(SLOTS))) for method in ATOMIC_READS), Op("drain")]
@@ -55,6 +59,8 @@ class TxnBank(CrossShard):
             return await self._observer.drain(client)
         if op.f == "deposit":
             return await client.incr(self.slot(op.value[0]), DEPOSIT)
+        if op.f == "past":
+            return await self._read_past(client, op.value)
         if op.f == "read":
             records = await self.read(client, op.key, [self.slot(account) for account in op.value])
             return [[0, 0] if found is None else [int(found.value), found.version] for found in records]
@@ -63,6 +69,14 @@ class TxnBank(CrossShard):
         except Conflict as error:
             raise NotDone(error.message) from None
         return op.value
+
+    async def _read_past(self, client: Client, ago_ms: int) -> list[list[int]]:
+        time = datetime.fromtimestamp(client.real_time() - ago_ms / 1_000, UTC)
+        try:
+            items = client.scan_at(time, prefix=f"{self.name}/", page_keys=PAGE_KEYS)
+            return [[int(item.value), item.version] async for item in items]
+        except (Compacted, Invalid) as error:  # it may divide a commit, or some shard's clock has not reached it
+            raise NotDone(error.message) from None
 
     async def _transfer(self, client: Client, method: str, keys: list[str], amount: int) -> None:
         async def transfer(txn: Transaction) -> None:
@@ -81,6 +95,7 @@ class TxnBank(CrossShard):
 
     def judge(self, history: History) -> Judgement:
         numbers: dict[str, object] = {f"{f}s": len(results(history, f)) for f in ("read", "transfer", "deposit")}
+        numbers["past_reads"] = len(results(history, "past"))
         return self.judgement_of(
             history, [*_check_totals(history), *_check_accounts(history), *check_events(history)], numbers
         )
@@ -97,6 +112,9 @@ def _check_totals(history: History) -> Iterator[Complaint]:
     for read, rows in results(history, "read"):
         if read.key in ATOMIC_READS and (total := sum(balance % DEPOSIT for balance, _ in rows)) != SLOTS * BALANCE:
             yield Complaint(f"the {read.key} read at line {read.line} sums to {total}", [read])
+    for read, rows in results(history, "past"):
+        if rows and (total := sum(balance % DEPOSIT for balance, _ in rows)) != SLOTS * BALANCE:
+            yield Complaint(f"the past read at line {read.line} sums to {total}", [read])
 
 
 def _check_accounts(history: History) -> Iterator[Complaint]:
