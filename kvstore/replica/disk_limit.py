@@ -10,10 +10,11 @@ Invariant: what is admitted on the overdraft fits on the disk, also once it is f
 
 from collections.abc import Sequence
 
-from kvstore.base.errors import DiskFull, KVError
+from kvstore.base.errors import DiskFull, KVError, TooLarge
 from kvstore.base.ids import META_SHARD
 from kvstore.operations import Mutation, traits
 from kvstore.operations.begun_work import may_overdraw_disk
+from kvstore.operations.leases import GrantLease
 from kvstore.replica.environment import Environment
 from kvstore.state.shard import ShardState
 
@@ -28,16 +29,18 @@ def pass_full_disk(
     if state.descriptor.id == META_SHARD or not any(map(traits.adds_data, operations)):
         return None
     space, size = environment.disk_space, size + OPERATION_BYTES * traits.count(operations)
-    is_etcd = state.settings is not None and state.settings.etcd  # its clients expect NOSPACE for a grant too
-    lendable = 0 if is_etcd else space.overdraft_bytes // LENT_DIVISOR - space.lent_bytes
+    is_etcd = state.settings is not None and state.settings.etcd
+    lendable = space.overdraft_bytes // LENT_DIVISOR - space.lent_bytes
 
     def is_refused(operation: traits.Operation) -> bool:
+        if is_etcd and type(operation) is GrantLease:  # etcd's clients expect NOSPACE for a grant too
+            return True
         return traits.adds_data(operation) and not (lendable > 0 and may_overdraw_disk(operation))
 
     full = DiskFull(f"the disk of {environment.config.name} is nearly full: {space.shortage}")
     if error := traits.over_limit(operations, is_refused, full):
         return error
-    if size > lendable:
-        return traits.over_limit(operations, traits.adds_data, full)
+    if size > lendable:  # clients divide a frame on TOO_LARGE, and its smaller writes may fit
+        return full if len(operations) == 1 else TooLarge(f"{full.message}; send fewer operations in a frame")
     space.lent_bytes += size
     return None

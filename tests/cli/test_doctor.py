@@ -14,9 +14,11 @@ import pytest
 from kvstore import __version__
 from kvstore.admin.health import state_of
 from kvstore.api.dashboard.standing import Trouble
+from kvstore.base.disk_space import DiskSpace
 from kvstore.base.health import Ailment, HealthRecord, Reason
 from kvstore.cli.diagnosis.doctor import diagnose
 from kvstore.cli.diagnosis.doctor_availability import leaders, quorums
+from kvstore.cli.diagnosis.doctor_capacity import disk_space
 from kvstore.cli.diagnosis.evidence import BAD, REMARK, WARNING
 from kvstore.cli.diagnosis.explain import Explained, histograms, lines_of
 from kvstore.cli.diagnosis.observed import Feed
@@ -99,6 +101,14 @@ def test_a_node_in_trouble(field: str, value: Any, expected: tuple[str, str]) ->
     one = evidence()
     one.observed.nodes["n2"].row = {**one.observed.nodes["n2"].row, field: value}
     assert checks(one) == [expected]
+
+
+@pytest.mark.parametrize(("free", "text"), [(768 << 20, "may use another 512"), (1 << 20, "overdraft is used up")])
+def test_a_full_disk_is_reported_with_its_overdraft(free, text):
+    one, space = evidence(), DiskSpace(free, 200 << 30, 1 << 30, 100 << 30)
+    one.observed.nodes["n2"].row = {**one.observed.nodes["n2"].row, "disk_full": True, "space": space.describe()}
+    (finding,) = disk_space(one)
+    assert text in finding.why
 
 
 @pytest.mark.parametrize("kind", [*(kind for kind in Ailment if kind != Ailment.DAMAGE), "of_a_later_release"])

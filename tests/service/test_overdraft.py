@@ -11,8 +11,9 @@ from kvstore.base.errors import NoSpaceAlarm, QuotaExceeded, RateLimited, TooLar
 from kvstore.base.limits import GIB, MIB
 from kvstore.meta.policy import Alarm, Tenant
 from kvstore.operations import Batch, Compare, Put, Txn
-from kvstore.operations.begun_work import WORK, work_of
+from kvstore.operations.begun_work import WORK, may_overdraw_disk, probe_for, work_of
 from kvstore.operations.leases import GrantLease
+from kvstore.operations.two_phase import Prepare
 from kvstore.recipes.partition import Partition
 from kvstore.runs import transitions
 from kvstore.runs.keys import RunKeys
@@ -56,6 +57,28 @@ CLAIM, GRANT = storing(KEYS["messages"]), GrantLease(0, 8, 1_000)
 )
 def test_begun_work_is_told_by_its_keys(operation, expected):
     assert work_of(operation) == expected
+    if type(operation) is Txn:
+        assert work_of(probe_for(operation)) == expected
+
+
+@pytest.mark.parametrize(
+    ("operation", "passes"),
+    [
+        (CLAIM, True),
+        (GRANT, True),
+        (storing(RUN.cancel, RUN.wake, RUN.record), True),
+        (storing(b"a/{lock}/1"), True),
+        (storing(RUN.record, RUN.owner), False),
+        (storing(RUN.signal("s"), RUN.wake), False),
+        (starting("r"), False),
+        (storing(b"k", conditions=[Compare(QUEUE.claims + b"m/1", "create_revision", "==", 7)]), False),
+        (CLAIM.then[0], False),
+    ],
+)
+def test_a_full_disk_lets_only_the_way_out_pass(operation, passes):
+    assert may_overdraw_disk(operation) is passes
+    if type(operation) is Txn:
+        assert may_overdraw_disk(Prepare(0, b"", b"", None, operation)) is passes
 
 
 class Full(Edge):
