@@ -42,8 +42,8 @@ async def give_way(ledger: Ledger, session: aiohttp.ClientSession, newest: Clust
     await ledger.open()  # first: if this cluster is promoted meanwhile, its turn changes
     descent = await RestCluster(ledger.rest).descent()
     if ledger.role in ("active", "fenced") and is_replaced(newest, ledger.cluster, descent):
-        logger.error("cluster %s was promoted, so this cluster now refuses clients", newest.cluster)
         await _fence(ledger, session)
+        logger.error("cluster %s was promoted, so this cluster now refuses clients", newest.cluster)
 
 
 async def demote(link: Link, follower: Follower) -> list[Cut]:
