@@ -1,10 +1,11 @@
 """Sends conditional transactions, and expresses fenced and leased writes as such."""
 
 from collections.abc import Iterable, Sequence
+from contextlib import suppress
 
 import msgspec
 
-from kvstore.base.errors import Invalid, KVError, Unavailable
+from kvstore.base.errors import DiskFull, Invalid, KVError, Timeout, Unavailable
 from kvstore.base.limits import KIB, PEER_MESSAGE_BYTES_MAX, Limits
 from kvstore.client.answers import unexpected
 from kvstore.client.batch import BatchOperation
@@ -34,6 +35,7 @@ from kvstore.operations import (
     first_key,
 )
 from kvstore.operations.batches import TTL_AND_LEASE, as_txn, batch_result, fenced, unfenced
+from kvstore.operations.begun_work import only_otherwise
 from kvstore.operations.leases import home_key
 
 _WIDEST = Limits(value_bytes_max=PEER_MESSAGE_BYTES_MAX // 2 - 64 * KIB, request_bytes_max=PEER_MESSAGE_BYTES_MAX // 2)
@@ -71,8 +73,12 @@ async def send(submitter: Submitter, txn: Txn, timeout: float | None, *, began: 
             keys.append(part.key)
             if isinstance(part, LeasedPut):
                 keys.append(home_key(part.lease))
+    shape = KeySet(keys, ends, began)
     try:
-        result = await submitter.submit(txn, keys[0], MUTATION, KeySet(keys, ends, began), timeout)
+        if txn.otherwise:
+            result = await _send_repeatable(submitter, txn, shape, timeout)
+        else:
+            result = await submitter.submit(txn, keys[0], MUTATION, shape, timeout)
     except KVError as error:
         if not error.definite and all(isinstance(one, (Get, Scan)) for one in (*txn.then, *txn.otherwise)):
             raise Unavailable("the read-only transaction got no response in time", definite=True) from error
@@ -80,6 +86,24 @@ async def send(submitter: Submitter, txn: Txn, timeout: float | None, *, began: 
     if type(result) is not TxnDone:
         raise unexpected(result)
     return result
+
+
+async def _send_repeatable(submitter: Submitter, txn: Txn, shape: KeySet, timeout: float | None) -> object:
+    """A full store refuses a transaction for its `then`. Before waiting for room, learn whether that would apply."""
+    key, deadline = shape.keys[0], submitter.deadline(timeout)
+    shape.may_repeat = True
+    try:
+        return await submitter.submit(txn, key, MUTATION, shape, timeout)
+    except DiskFull as error:
+        shape.may_repeat = False
+        if (check := only_otherwise(txn)) is not None and (left := deadline - submitter.loop.time()) > 0:
+            with suppress(Timeout):  # of the check, which changes nothing
+                done = await submitter.submit(check, key, MUTATION, shape, left)
+                if type(done) is TxnDone and done.failed is not None:
+                    return done
+        if (left := deadline - submitter.loop.time()) <= error.retry_after_ms / 1_000:
+            raise
+    return await submitter.submit(txn, key, MUTATION, shape, left)
 
 
 async def batch(
