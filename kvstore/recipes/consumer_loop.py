@@ -2,6 +2,7 @@
 
 Invariant: a slot claims a message only when it is free, and is free only when its handler has ended. A thread that
            exceeds its timeout is replaced instead, but each slot leaves at most one behind.
+Invariant: a handler that found no room keeps its slot and its claim until there is room; see no_room.py.
 Invariant: a message is acknowledged only if its handler returned without having seen that it was lost.
 """
 
@@ -20,7 +21,7 @@ from typing import Any
 
 from prometheus_client import CollectorRegistry
 
-from kvstore.client import Client, SyncClient
+from kvstore.client import Client, DiskFull, SyncClient
 from kvstore.recipes import no_room
 from kvstore.recipes.arguments import checked_count, checked_seconds
 from kvstore.recipes.bridge import Resource
@@ -45,6 +46,7 @@ class Source:
 
     name: str
     visibility: float
+    new_key: bytes  # one that only a new message would store
     claim: Callable[[], Awaitable[Message | None]]
     extend: Callable[[Message], Awaitable[None]]
     ack: Callable[[Message], Awaitable[None]]
@@ -148,8 +150,6 @@ class _Slots:
                 self._metrics.messages[outcome].inc()
             if overran is not None:
                 await self._leave_behind(slot, overran)
-            if message.handling.found_no_room and not self._closing:
-                await asyncio.sleep(no_room.WAIT_SECONDS)
 
     async def _leave_behind(self, slot: int, handling: asyncio.Task[BaseException | None]) -> None:
         if (earlier := self._left_behind.get(slot)) is not None and not earlier.done():
@@ -213,9 +213,10 @@ class _Slots:
 
     async def _settle(self, message: Message, error: BaseException | None) -> str:
         by_handler, source = message.handling.settling, self._source
-        if no_room.found_no_room(self._kv, error):
-            self._warn(message, f"does not count, and waits for room ({error}); `fence=message` passes a quota")
-            message.handling.found_no_room, error = True, None
+        if refusal := no_room.refusal_in(self._kv, error):
+            self._warn(message, f"does not count, and waits for room ({refusal}); `fence=message` passes a quota")
+            await self._wait_for_room(message, refusal)
+            error = None
         try:
             if error is not None:
                 self._warn(message, "failed", error)
@@ -224,7 +225,7 @@ class _Slots:
                     return "retried"
                 log.error("queue %r: message %s is now a dead letter", source.name, message.id)
                 return "dead"
-            if message.handling.abandoned or message.handling.found_no_room:
+            if message.handling.abandoned or refusal:
                 await self._persist("release", partial(source.release, message))
                 return "released"
             await self._persist("acknowledge", partial(source.ack, message))
@@ -233,6 +234,15 @@ class _Slots:
             if not by_handler:
                 raise
             return "settled"
+
+    async def _wait_for_room(self, message: Message, refusal: DiskFull) -> None:
+        """The slot waits even if its claim is gone: it would only run the handler again, for the next message."""
+        extending = spawn(self._keep_hidden(message))
+        try:
+            with self._metrics.waiting_for_room.track_inprogress():
+                await no_room.wait_for_room(self._kv, refusal, self._source.new_key, lambda: self._closing)
+        finally:
+            extending.cancel()
 
     async def _call(self, message: Message) -> BaseException | None:
         """Return the handler's exception. Not even SystemExit may end the client's event loop."""

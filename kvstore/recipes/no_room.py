@@ -1,17 +1,54 @@
-"""Tells when a handler or a step has failed only because the store is full.
+"""Tells when a handler or a step has failed only because the store is full, and waits until it is not.
 
 Claims pass a full quota or disk, but the work's own writes may not. Counting such attempts would turn a whole backlog
-into dead letters and failed runs, which frees nothing. So the work waits for room, and keeps its slot meanwhile, which
-bounds how often its other effects are repeated.
+into dead letters and failed runs, which frees nothing. Repeating them would repeat their other effects. So the work
+keeps its claim, and a transaction that writes nothing asks for it whether there is room.
 """
 
-from kvstore.client import Client, DiskFull
+import asyncio
+from collections.abc import Callable
 
-WAIT_SECONDS = 10.0
+from kvstore.client import Client, DiskFull, KeyspaceSuspended, KVError, SessionExpired
+from kvstore.recipes.tasks import first, spawn
+
+PROBE_SECONDS = 3.0  # between two probes, on average
+STOP_SECONDS = 0.25  # between two looks at whether the wait is still wanted
 
 
-def found_no_room(kv: Client, error: BaseException | None) -> bool:
+def any_refusal_in(error: BaseException | None) -> DiskFull | None:
+    """The store's refusal, if the error is one or a group of nothing else. Applications may raise DiskFull too."""
+    if isinstance(error, BaseExceptionGroup):
+        refusals = [any_refusal_in(one) for one in error.exceptions]
+        return refusals[0] if all(refusals) else None
+    return error if isinstance(error, DiskFull) and error.keyspace is not None else None
+
+
+def refusal_in(kv: Client, error: BaseException | None) -> DiskFull | None:
     """Another keyspace's quota is an ordinary failure: one full tenant must not stop a queue that serves many."""
-    if not isinstance(error, DiskFull) or error.keyspace is None:
-        return False
-    return not error.reason or error.keyspace == kv._keyspace
+    refusal = any_refusal_in(error)
+    return refusal if refusal and (not refusal.reason or refusal.keyspace == kv.keyspace) else None
+
+
+async def wait_for_room(kv: Client, refusal: DiskFull, key: bytes, is_stopped: Callable[[], bool]) -> bool:
+    """Return True once the refused write would pass, or False once `is_stopped()`.
+
+    `key` is one that the caller may write, and that counts as new data. It stands for a write of another process.
+    """
+    probing = spawn(_probe(kv, refusal, key))
+    try:
+        while not (probing.done() or is_stopped()):
+            await first(probing, timeout=STOP_SECONDS)
+        return probing.done() and probing.result()
+    finally:
+        probing.cancel()
+
+
+async def _probe(kv: Client, refusal: DiskFull, key: bytes) -> bool:
+    while True:
+        await asyncio.sleep(PROBE_SECONDS * kv.random.uniform(0.5, 1.5))
+        try:
+            await kv._probe_room(refusal, key)
+        except KVError as error:
+            if not error.is_final or isinstance(error, KeyspaceSuspended | SessionExpired):
+                continue
+        return True  # a final error, such as a revoked grant, is the work's to meet

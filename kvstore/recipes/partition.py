@@ -47,7 +47,6 @@ class Handling:
     overdue: bool = False  # the claim is gone, or was not extended in time
     abandoned: bool = False  # the handler has seen that, and may have given up
     threaded: bool = False  # the handler is on a thread, where it cannot be cancelled
-    found_no_room: bool = False  # see no_room.py
 
 
 @dataclass(eq=False)

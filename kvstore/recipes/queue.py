@@ -273,6 +273,7 @@ class Queue[C: Client | SyncClient](Recipe[C]):
         return Source(
             name=self._name.decode(errors="replace"),
             visibility=self._visibility,
+            new_key=self._partitions[0].bodies,
             claim=partial(consumer.claim, kv, None, self._visibility, waits_for_room=False),  # the loop reports it
             extend=queue.extend,
             ack=queue.ack,

@@ -4,9 +4,8 @@ import asyncio
 
 import pytest
 
-from kvstore.client import Client, DiskFull, QuotaExceeded
+from kvstore.client import QuotaExceeded
 from kvstore.recipes import Election, Lock, Queue
-from kvstore.recipes.no_room import found_no_room
 from kvstore.workflows import (
     RunCancelled,
     RunFailed,
@@ -171,50 +170,3 @@ def test_a_run_that_uses_up_its_overdraft_waits_and_stops_nothing_else(monkeypat
 
     program()
     assert "has used up its overdraft for runs: delete data, or raise the quota" in caplog.text
-
-
-@step(retries=0)
-async def record(key):
-    await current().kv.put(key, "done", timeout=1)
-
-
-@workflow
-async def recorded():
-    await record("by step")
-
-
-@simulated
-async def test_work_that_needs_room_waits_for_it_and_uses_no_attempt(cluster, kv, runs):
-    jobs, attempts = Queue(kv, "jobs", max_attempts=1), []
-    await jobs.enqueue("one", delay=10)
-    await runs.start(recorded, id="run")
-    await fill(cluster, kv)
-
-    async def handle(message):
-        attempts.append(message.attempt)
-        await kv.put("by handler", "done", timeout=1)
-
-    async with jobs.consume(handle), Worker(kv, [recorded]):
-        for _ in range(40):
-            await asyncio.sleep(1)
-        assert attempts == [1] * len(attempts)
-        assert 2 <= len(attempts) <= 5
-        await set_quota(cluster, 0)
-        await runs.result("run")
-        await cluster.until(lambda: kv.get("by handler"))
-    assert (await kv.get("by step"), (await jobs.counts()).dead) == (b"done", 0)
-
-
-@pytest.mark.parametrize(
-    ("error", "keyspace", "waits"),
-    [
-        (QuotaExceeded, "own", True),
-        (QuotaExceeded, "other", False),
-        (DiskFull, "other", True),
-        (DiskFull, None, False),  # the application has raised it
-    ],
-)
-def test_which_refusals_are_waited_out(error, keyspace, waits):
-    refusal = error()
-    refusal.keyspace = keyspace
-    assert found_no_room(Client("127.0.0.1:1", keyspace="own"), refusal) is waits

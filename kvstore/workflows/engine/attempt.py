@@ -11,7 +11,7 @@ from typing import Any
 
 from msgspec.structs import replace
 
-from kvstore.client import Found, Get, Transaction, TransactionTooSlow, Unauthenticated
+from kvstore.client import DiskFull, Found, Get, Transaction, TransactionTooSlow, Unauthenticated
 from kvstore.recipes import no_room
 from kvstore.recipes.django_connections import RecycledConnections, refuse_quiet_rollback, repair_async_connections
 from kvstore.recipes.tasks import is_closing, is_ctrl_c, spawn
@@ -82,6 +82,7 @@ class Attempt:
         if self._step.threaded:
             self._thread = concurrent.futures.Future[None]()  # running while a thread is inside the step
             self._committing = concurrent.futures.Future[None]()  # either that thread starts it, or the loop cancels it
+        self.refusal: DiskFull | None = None  # set if the attempt does not count, because it found no room
         self._leaving_hook = False  # on the event loop
         self._expiry: TimeoutError | None = None  # a timeout that has left the step as a cancellation
         self._awaited: asyncio.Future[Entry] | None = call.future  # None once the attempt has ended
@@ -189,11 +190,9 @@ class Attempt:
             return None
         except Exception as error:
             await self._progress.save()
-            if not no_room.found_no_room(self._journal.kv, error) or isinstance(error, self._step.no_retry):
-                return self._failed(error)
-            log.warning("step %r of run %r is waiting for room: %s", self._step.name, self._journal.run.id, error)
-        await asyncio.sleep(no_room.WAIT_SECONDS)
-        return None
+            if not isinstance(error, self._step.no_retry):
+                self.refusal = no_room.refusal_in(self._journal.kv, error)
+            return None if self.refusal else self._failed(error)
 
     async def _commit(self) -> Entry | None:
         journal, limit = self._journal, self._step.timeout or TRANSACTION_SECONDS
@@ -208,7 +207,11 @@ class Attempt:
             except TransactionTooSlow:
                 continue
             except Exception as error:
-                if any(map(is_outage, (error, error.__cause__, error.__context__))):
+                causes = (error, error.__cause__, error.__context__)
+                if refusal := next(filter(None, map(no_room.any_refusal_in, causes)), None):
+                    self.refusal = refusal  # of the commit, or raised before it: either way, nothing was applied
+                    return None
+                if any(map(is_outage, causes)):
                     log.warning(
                         "step %r of run %r is waiting for the store: %r", self._step.name, journal.run.id, error
                     )

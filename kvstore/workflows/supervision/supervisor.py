@@ -39,6 +39,7 @@ class Supervisor:
         around_step: Callable[[Any], object] | None = None,
     ) -> None:
         self.around_step = around_step
+        self.metrics = metrics
         self._debug = debug
         self._simulated: bool = getattr(asyncio.get_running_loop(), "simulated", False)
         self.threads = StepThreads(max(THREADS_MIN, concurrency), lease_ttl, metrics, simulated=self._simulated)
