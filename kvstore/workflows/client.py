@@ -95,6 +95,7 @@ class Workflows[C: Client | SyncClient](Recipe[C]):
         """As `start`, but the run starts only if the transaction commits."""
         if not isinstance(txn, Transaction | SyncTransaction):
             raise TypeError(f"expected the transaction that transact() passes, not {type(txn).__name__}")
+        self._check_keyspace(txn)
         run, arguments = self._prepare(workflow, args, id, options := StartOptions(priority, delay, tags))
         run = tracing.linked(run)  # no span of its own, because a transaction may run several times
 
