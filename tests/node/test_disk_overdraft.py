@@ -73,7 +73,7 @@ async def test_locks_and_cancellations_work_until_the_overdraft_ends(disk):
         runs, node = Workflows(kv), cluster.nodes["n1"]
         for name in "ab":
             await runs.start("job", id=name)
-        await call(cluster, "PUT", "/v1/keyspaces/etcd", json={"etcd": True})
+        await call(cluster, "PUT", "/v1/keyspaces/etcd", json={"kind": "etcd"})
         async with cluster.client(keyspace="etcd") as etcd:
             await etcd.put("k", "v")
         await disk.leave(cluster, 900 * MIB)

@@ -14,11 +14,14 @@ from tests.workflows.quotas import fill, set_quota
 from tests.workflows.simulated import metric, reach, simulated
 
 calls = Counter()
+others = []  # clients beside the worker's
 
 
 @pytest.fixture(autouse=True)
 def no_calls():
     calls.clear()
+    yield
+    others.clear()
 
 
 async def let_pass(seconds):
@@ -54,7 +57,8 @@ async def plain(how):
 
 @step(retries=0, transactional=True)
 async def transactional(txn, how):
-    await write(how)
+    calls[how] += 1
+    await others[0].put(how, "done", timeout=1)
 
 
 @workflow
@@ -73,7 +77,8 @@ async def test_steps_run_once_at_a_quota_and_once_when_there_is_room(cluster, kv
         await runs.start(writes, how, id=how)
     await cluster.split("x")
     await fill(cluster, kv)
-    async with Worker(kv, [writes]) as worker:
+    async with cluster.client() as other, Worker(kv, [writes]) as worker:
+        others.append(other)
         await let_pass(40)
         assert calls == dict.fromkeys(kinds, 1)
         assert metric(worker, "steps_waiting_for_room") == len(kinds)
@@ -120,7 +125,8 @@ async def test_a_cancellation_and_a_shutdown_end_the_wait(cluster, kv, runs):
     for how in kinds:
         await runs.start(writes, how, id=how)
     await fill(cluster, kv)
-    async with Worker(kv, [writes]):
+    async with cluster.client() as other, Worker(kv, [writes]):
+        others.append(other)
         await let_pass(10)
         for how in kinds[:2]:
             await runs.cancel(how)
