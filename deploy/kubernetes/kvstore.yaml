@@ -206,6 +206,10 @@ spec:
             - -c
             - |
               [ -e /var/lib/kvstore/first-volume ] || touch "$KVSTORE_FIRST_START_FILE"
+              case $POD_IPS in *:*)  # [::] also accepts IPv4, but needs a kernel with IPv6
+                export KVSTORE_LISTEN="[::]:7001"
+                export KVSTORE_ETCD_LISTEN="[::]:2379"
+              esac
               case $KVSTORE_NAME in
                 kvstore-[012]) exec kvstore serve --initial-cluster "$FOUNDERS" ;;
                 *) exec kvstore serve --join "$SEEDS" ;;
@@ -215,6 +219,7 @@ spec:
             - {name: NAMESPACE, valueFrom: {fieldRef: {fieldPath: metadata.namespace}}}
             - {name: DOMAIN, value: "kvstore.$(NAMESPACE).svc"}
             - {name: HOST, valueFrom: {fieldRef: {fieldPath: spec.nodeName}}}
+            - {name: POD_IPS, valueFrom: {fieldRef: {fieldPath: status.podIPs}}}
             - {name: FOUNDERS, value: "kvstore-0=kvstore-0.$(DOMAIN):7001,kvstore-1=kvstore-1.$(DOMAIN):7001,kvstore-2=kvstore-2.$(DOMAIN):7001"}
             - {name: SEEDS, value: "kvstore-0.$(DOMAIN):7001,kvstore-1.$(DOMAIN):7001,kvstore-2.$(DOMAIN):7001"}
             - {name: KVSTORE_LISTEN, value: "0.0.0.0:7001"}

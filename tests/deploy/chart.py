@@ -4,6 +4,8 @@ import contextlib
 import http.server
 import json
 import shutil
+import socket
+import socketserver
 import subprocess
 import threading
 from pathlib import Path
@@ -44,9 +46,17 @@ def render(values, *, chart=CHART):
 
 
 @contextlib.contextmanager
-def serving(handler, tls=None):
+def serving(handler, tls=None, host="127.0.0.1"):
     """A stand-in for a server that a pod talks to."""
-    with http.server.HTTPServer(("127.0.0.1", 0), handler) as server:
+
+    class Server(http.server.HTTPServer):
+        address_family = socket.AF_INET6 if ":" in host else socket.AF_INET
+
+        def server_bind(self):  # without the reverse lookup of its name
+            socketserver.TCPServer.server_bind(self)
+            self.server_port = self.server_address[1]
+
+    with Server((host, 0), handler) as server:
         if tls:
             server.socket = tls.wrap_socket(server.socket, server_side=True)
         threading.Thread(target=server.serve_forever, args=(0.05,)).start()

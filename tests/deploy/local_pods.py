@@ -144,5 +144,7 @@ def _field(pod, source):
     path = source["fieldRef"]["fieldPath"]
     if label := re.fullmatch(r"metadata\.labels\['(.+)'\]", path):
         return pod["metadata"]["labels"].get(label[1], "")
+    if path == "status.podIPs":
+        return address_of(pod["metadata"]["name"])
     part, name = path.split(".")
     return pod[part][name]

@@ -222,25 +222,26 @@ def init_script(name):
     return ["-IS", *container["command"][1:]]
 
 
-def beside_api_server(folder, *arguments, refused):
+def beside_api_server(folder, *arguments, refused, host="127.0.0.1"):
     """Runs Python with one of the chart's scripts. `folder` gets its credentials, and the file `calls`."""
     (folder / "calls").touch()
     (folder / "token").touch()
-    secure_flags(folder / "tls")
+    secure_flags(folder / "tls", [host])
     (folder / "ca.crt").symlink_to("tls/ca.crt")
     tls = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
     tls.load_cert_chain(folder / "tls/node.crt", folder / "tls/node.key")
-    with serving(ApiServer, tls) as api:
+    with serving(ApiServer, tls, host) as api:
         api.refused, api.calls = refused, folder / "calls"
-        variables = {"KUBERNETES_SERVICE_HOST": "127.0.0.1", "KUBERNETES_SERVICE_PORT": str(api.server_port)}
+        variables = {"KUBERNETES_SERVICE_HOST": host, "KUBERNETES_SERVICE_PORT": str(api.server_port)}
         variables |= {"PATH": f"{folder}:{os.defpath}", "NAMESPACE": "db"}
         return subprocess.run([sys.executable, *arguments], cwd=folder, env=variables, capture_output=True, text=True)
 
 
 @pytest.mark.medium
 @pytest.mark.parametrize(("refused", "zones"), [(None, ["a\n"]), ("GET", [])])
-def test_a_pod_reads_the_zone_of_its_node(tmp_path, refused, zones):
-    done = beside_api_server(tmp_path, *init_script("zone"), "host", ZONE, ".", "zone", refused=refused)
+@pytest.mark.parametrize("api", ["127.0.0.1", "::1"])
+def test_a_pod_reads_the_zone_of_its_node(tmp_path, refused, zones, api):
+    done = beside_api_server(tmp_path, *init_script("zone"), "host", ZONE, ".", "zone", refused=refused, host=api)
     assert [path.read_text() for path in tmp_path.glob("zone")] == zones, done.stderr
     assert (done.returncode, "HTTP 403" in done.stderr) == ((1, True) if refused else (0, False))
 

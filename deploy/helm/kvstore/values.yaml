@@ -63,6 +63,7 @@ etcd:
 # NAME-client, which has only the ready pods. The headless Service NAME has all of them.
 clientService:
   type: ClusterIP
+  ipFamilyPolicy: ""  # the cluster's primary family. PreferDualStack gives it an address of each
   annotations: {}
 
 # Other options of `kvstore serve`, such as {log-level: debug, election-ms: 2000}.

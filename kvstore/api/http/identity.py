@@ -21,6 +21,7 @@ AUTHENTICATOR = web.AppKey("authenticator", Authenticator)
 CALLER = web.RequestKey("caller", Caller)
 RECHECK: web.RequestKey[Callable[[web.Request], None]] = web.RequestKey("recheck")
 
+_MAPPED = "::ffff:"  # precedes the address of an IPv4 client of a listener on [::]
 _certificate_seconds = lru_cache(maxsize=1_024)(ssl.cert_time_to_seconds)
 
 
@@ -29,7 +30,7 @@ def identify(
 ) -> Caller:
     """A token takes precedence over a client certificate."""
     peer = None if transport is None else transport.get_extra_info("peername")
-    address = str(peer[0]) if peer else ""
+    address = str(peer[0]).removeprefix(_MAPPED) if peer else ""
     if not authenticator.enabled:
         return Caller(address)
     scheme, _, token = headers.get("Authorization", "").partition(" ")
@@ -50,7 +51,7 @@ def caller_of(request: web.Request) -> Caller:
 def note_connection(request: web.Request) -> None:
     """Add the address and port to the request's caller, also if authentication is off."""
     if peer := request.get_extra_info("peername"):
-        request[CALLER] = replace(caller_of(request), address=str(peer[0]), port=peer[1])
+        request[CALLER] = replace(caller_of(request), address=str(peer[0]).removeprefix(_MAPPED), port=peer[1])
 
 
 def principal_of(request: web.Request) -> Principal:

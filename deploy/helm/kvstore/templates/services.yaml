@@ -24,6 +24,9 @@ metadata:
   {{- end }}
 spec:
   type: {{ .Values.clientService.type }}
+  {{- with .Values.clientService.ipFamilyPolicy }}
+  ipFamilyPolicy: {{ . }}
+  {{- end }}
   selector: { {{- include "kvstore.label" . -}} }
   ports:
     - {name: https, port: {{ .Values.port }}, targetPort: https, protocol: TCP}

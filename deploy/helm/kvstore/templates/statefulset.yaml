@@ -100,6 +100,12 @@ spec:
               {{- if $remembers }}
               [ -e /var/lib/kvstore/first-volume ] || touch "$KVSTORE_FIRST_START_FILE"
               {{- end }}
+              case $POD_IPS in *:*)  # [::] also accepts IPv4, but needs a kernel with IPv6
+                export KVSTORE_LISTEN="[::]:{{ .Values.port }}"
+                {{- with $etcd }}
+                export KVSTORE_ETCD_LISTEN={{ join "," . | replace "0.0.0.0:" "[::]:" | quote }}
+                {{- end }}
+              esac
               case $KVSTORE_NAME in
                 {{ $name }}-[012]) exec kvstore serve --initial-cluster "$FOUNDERS" ;;
                 *) exec kvstore serve --join "$SEEDS" ;;
@@ -108,6 +114,7 @@ spec:
             - {name: KVSTORE_NAME, valueFrom: {fieldRef: {fieldPath: metadata.name}}}
             {{- include "kvstore.domain" . | nindent 12 }}
             - {name: HOST, valueFrom: {fieldRef: {fieldPath: spec.nodeName}}}
+            - {name: POD_IPS, valueFrom: {fieldRef: {fieldPath: status.podIPs}}}
             - {name: FOUNDERS, value: {{ join "," $founders | quote }}}
             - {name: SEEDS, value: {{ include "kvstore.seeds" . | quote }}}
             - {name: KVSTORE_LISTEN, value: "0.0.0.0:{{ .Values.port }}"}
