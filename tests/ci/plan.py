@@ -45,7 +45,7 @@ TOOLS = {
     "former_python": r"from tests\.upgrade\.libraries\b",
     "hosts": r"from tests\.deploy\.hosts\b",
     "kubelet": r"from tests\.deploy\.kubelets\b",
-    "kubernetes": r'"kube-apiserver"|from tests\.deploy\.(control_plane|kubelets)\b',
+    "kubernetes": r'"(kube-apiserver|kubeadm)"|from tests\.deploy\.(control_plane|kubelets)\b',
     "node": r'"npm"',
     "patroni": r'"patroni"',
     "seaweedfs": r"from tests\.(archive\.s3_server|deploy\.bucket)\b",

@@ -9,12 +9,16 @@ from kvstore.api.etcd.alarms import Alarms
 from kvstore.api.etcd.batcher import read_serializable
 from kvstore.api.etcd.directory import RAFT_TERM, Directory
 from kvstore.api.etcd.rpc import Call, Message, Method, RpcError, Status, Stream
+from kvstore.base.errors import KVError
 from kvstore.operations import Failure
 from kvstore.operations.etcd import Describe, Described
 from kvstore.service.availability import Availability
 
-SERVER_VERSION = "3.5.21"  # Kubernetes sends watch progress requests from 3.5.13 on
+SERVER_VERSION = "3.5.36"
+"""kubeadm refuses a version below 3.5.24, and Kubernetes sends watch progress requests from 3.5.13 on. The tests
+compare responses with those of 3.5. Claiming 3.6 would also promise its storage version and downgrade status."""
 CLUSTER_VERSION = "3.5.0"
+SIZE_MIN = 1  # etcd's database is never empty, and etcdctl divides by its size
 
 ClientUrls = Callable[[], Awaitable[Mapping[str, Sequence[str]]]]
 """By node name, the URLs of the listeners that select keyspaces as this one does. Clients fail over to them."""
@@ -61,12 +65,15 @@ class Maintenance:
 
     async def _status(self, call: Call, _: Message) -> Message:
         """Without a leader, the figures are those of this node's replica, or else of another."""
-        (now,) = await read_serializable(call, [Describe(0)], call.timeout_ms)
+        try:
+            (now,) = await read_serializable(call, [Describe(0)], call.timeout_ms)
+        except KVError as error:
+            raise errors.rpc_error(error, call) from None
         if isinstance(now, Failure):
-            raise errors.rpc_error(now)
+            raise errors.rpc_error(now, call)
         assert isinstance(now, Described)
         response = pb.StatusResponse(header=call.header(now.revision), version=SERVER_VERSION, raftTerm=RAFT_TERM)
-        response.dbSize = response.dbSizeInUse = now.data_bytes + now.history_bytes
+        response.dbSize = response.dbSizeInUse = max(SIZE_MIN, now.data_bytes + now.history_bytes)
         response.raftIndex = response.raftAppliedIndex = now.applied_index
         if leader := self._directory.get(call.keyspace).leader():
             response.leader = self._directory.member_id(leader)

@@ -13,7 +13,7 @@ from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, Histo
 from prometheus_client.registry import Collector
 
 from kvstore.api.etcd.directory import Keyspace
-from kvstore.api.etcd.maintenance import CLUSTER_VERSION, SERVER_VERSION
+from kvstore.api.etcd.maintenance import CLUSTER_VERSION, SERVER_VERSION, SIZE_MIN
 from kvstore.api.etcd.rpc import Method
 from kvstore.api.etcd.traffic import Traffic
 from kvstore.base.metrics import Histogram, Metrics
@@ -83,7 +83,7 @@ class Exporter:
         usage = self.tenants.describe(number)
         size, quota = usage["used_bytes"], usage["quota_bytes"]
         if not quota and replica is not None:
-            size = replica.size  # as in Status
+            size = max(SIZE_MIN, replica.size)  # as in Status
         yield _gauge("etcd_server_quota_backend_bytes", "The keyspace's quota; +Inf without one.", quota or math.inf)
         text = "The size that counts towards the quota; without one, data and history."
         yield _gauge("etcd_mvcc_db_total_size_in_bytes", text, size)
