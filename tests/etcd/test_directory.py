@@ -30,7 +30,7 @@ def directory(router):
 
 def test_a_node_that_lacks_a_name_selects_no_keyspace(router, directory):
     principal = Principal("both", grants=[Grant("red", "write"), Grant("blue", "write")])
-    with pytest.raises(RpcError, match="no leader"):
+    with pytest.raises(RpcError, match="has not learned of the keyspace"):
         directory.granted_to(principal)
     router.keyspaces.learn({"green": 3})
     assert directory.granted_to(principal) == "red"

@@ -103,7 +103,7 @@ class Directory:
         if self._is_etcd(found.number):
             return found
         if self._is_behind():
-            raise errors.NO_LEADER()
+            raise errors.KEYSPACE_UNKNOWN()
         hint = f"create it with `kvctl keyspaces create {name} --kind etcd`"
         raise RpcError(Status.FAILED_PRECONDITION, f"kvstore: there is no etcd keyspace {name}; {hint}")
 
@@ -115,7 +115,7 @@ class Directory:
         numbers = self._availability.keyspaces.numbers()
         names = {grant.keyspace for grant in principal.grants}
         if not names <= numbers.keys() and self._is_behind():
-            raise errors.NO_LEADER()
+            raise errors.KEYSPACE_UNKNOWN()
         found = sorted([name for name in names if self._is_etcd(numbers.get(name, 0))])
         if not found:
             raise Forbidden(NO_GRANT)

@@ -2,6 +2,8 @@
 
 Invariant: an unknown outcome is always "request timed out", which is how etcd reports one. Clients may resend a write
            after "no leader", "too many requests" or "invalid auth token", so only a definite failure becomes those.
+Invariant: "no leader" is said only while this node knows none. A request that was not served although there is a
+           leader has timed out, as it does in an overloaded etcd.
 """
 
 from typing import NamedTuple
@@ -38,6 +40,7 @@ LEASE_NOT_FOUND = EtcdError(Status.NOT_FOUND, "etcdserver: requested lease not f
 LEASE_EXISTS = EtcdError(Status.FAILED_PRECONDITION, "etcdserver: lease already exists")
 LEASE_TTL_TOO_LARGE = EtcdError(Status.OUT_OF_RANGE, "etcdserver: too large lease TTL")
 NO_LEADER = EtcdError(Status.UNAVAILABLE, "etcdserver: no leader")
+KEYSPACE_UNKNOWN = EtcdError(Status.UNAVAILABLE, "kvstore: this node has not learned of the keyspace yet; try again")
 NOT_LEADER = EtcdError(Status.FAILED_PRECONDITION, "etcdserver: not leader")
 BAD_TRANSFEREE = EtcdError(Status.FAILED_PRECONDITION, "etcdserver: bad leader transferee")
 CORRUPT = EtcdError(Status.DATA_LOSS, "etcdserver: corrupt cluster")
@@ -57,10 +60,8 @@ _BY_REASON = {
     OnlyCopyDamaged.reason: EtcdError(Status.DATA_LOSS, "kvstore: the only replica is damaged; run `kvctl doctor`"),
     KeyspaceSuspended.reason: EtcdError(Status.PERMISSION_DENIED, "kvstore: the keyspace is suspended"),
 }
+_UNSERVED = (Code.NOT_LEADER, Code.STALE_ROUTE, Code.UNAVAILABLE)
 _BY_CODE: dict[int, EtcdError] = {
-    Code.NOT_LEADER: NO_LEADER,
-    Code.STALE_ROUTE: NO_LEADER,
-    Code.UNAVAILABLE: NO_LEADER,
     Code.TIMEOUT: TIMED_OUT,
     Code.SESSION_EXPIRED: TIMED_OUT,  # an earlier attempt may have been applied
     Code.TOO_LARGE: TOO_LARGE,
@@ -85,6 +86,10 @@ def rpc_error(error: KVError | Failure | RpcError, call: Call | None = None) -> 
     if not error.definite:
         return TIMED_OUT()
     if known := _BY_REASON.get(error.reason) or _BY_CODE.get(error.code):
-        return TIMED_OUT() if known is NO_LEADER and call is not None and call.has_leader() else known()
+        return known()
+    if error.code in _UNSERVED:
+        if error.reason:  # such as a site that is not active
+            return RpcError(Status.UNAVAILABLE, f"kvstore: {error.message}")
+        return TIMED_OUT() if call is None or call.has_leader() else NO_LEADER()
     status = Status.INVALID_ARGUMENT if error.code == Code.INVALID else Status.FAILED_PRECONDITION
     return RpcError(status, f"kvstore: {error.message}")

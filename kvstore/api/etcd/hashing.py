@@ -82,7 +82,7 @@ async def _describe(call: Call) -> Described:
     if result is None:
         result = await _read_nearest(call, Describe(0))
     if isinstance(result, Failure):
-        raise errors.rpc_error(result)
+        raise errors.rpc_error(result, call)
     assert isinstance(result, Described)
     return result
 
@@ -115,7 +115,7 @@ async def _page(call: Call, operation: Range, slices: Slices) -> Ranged:
                 continue
             assert isinstance(result, Failure)
             if result.reason != FUTURE_REVISION and result.code != Code.OVERLOADED:
-                raise errors.rpc_error(result)
+                raise errors.rpc_error(result, call)
         await asyncio.sleep(RETRY_SECONDS)
     raise errors.TIMED_OUT()
 
