@@ -120,8 +120,11 @@ async def published_document(store: Store, run_id: str, name: str) -> Any:
     return {"id": run_id, "status": run.status, "name": name, "value": to_json(value)}
 
 
-async def detail_document(store: Store, run_id: str) -> Any:
-    """Bounds the payloads and converts the timeline in parts, because this event loop also drives Raft."""
+async def detail_document(store: Store, run_id: str, *, digits: bool = False) -> Any:
+    """Bounds the payloads and converts the timeline in parts, because this event loop also drives Raft.
+
+    `digits` keeps those of long numbers, which only a JSON response can.
+    """
     left, omitted = DECODED_BYTES_MAX, False
 
     def decode(payload: bytes | None) -> Any:
@@ -131,7 +134,7 @@ async def detail_document(store: Store, run_id: str) -> Any:
             omitted = True
             return f"<{size} bytes omitted>"
         left -= size
-        return value_of(payload)
+        return value_of(payload, digits=digits)
 
     run = await describe(store, run_id, decode=decode)
     body = to_json(replace(run, timeline=[], truncated=run.truncated or omitted))
