@@ -127,6 +127,7 @@ MEDIUM_FILES = {
     "workflows/test_worker.py",
 }
 SLOW_FILES = {
+    "api/test_dashboard_actions.py",
     "api/test_dashboard_browser.py",
     "api/test_openapi.py",
     "backup/test_cluster.py",

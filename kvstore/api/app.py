@@ -14,6 +14,7 @@ from aiohttp.typedefs import Handler, Middleware
 
 from kvstore.api.access import AccessControl
 from kvstore.api.dashboard.events import EventsEndpoint
+from kvstore.api.dashboard.page import WRITES
 from kvstore.api.http.body import BodyReader, permission
 from kvstore.api.http.browser_guard import BrowserGuard
 from kvstore.api.http.identity import AUTHENTICATOR
@@ -93,7 +94,7 @@ def build_app(
     access = None if authenticator is None else AccessControl(authenticator, service)
     around = edge(metrics=metrics, fatal=fatal, in_flight=in_flight, guard=guard, access=access, now=now)
     app = _application(around, limits, guard, authenticator)
-    app[STREAMS], app[IN_FLIGHT] = streams, in_flight
+    app[STREAMS], app[IN_FLIGHT], app[WRITES] = streams, in_flight, dashboard_writes
     fast_path = DataPath(
         service, authenticator, limits=limits, metrics=metrics, in_flight=in_flight, fatal=fatal, guard=guard, now=now
     )

@@ -3,13 +3,11 @@
 Headless Chromium loads it from a real server, backed by a fake cluster (sample_cluster) or by a real one. A test fails
 on any console output or Content-Security-Policy violation.
 
-Skipped if Chromium or Playwright is missing: see `found`.
+Skipped if Chromium or Playwright is missing: see `browsers`.
 """
 
 import asyncio
-import os
-import shutil
-from collections.abc import AsyncIterator, Callable, Mapping
+from collections.abc import AsyncIterator, Callable
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -17,7 +15,6 @@ from urllib.parse import urlencode
 
 import pytest
 import pytest_asyncio
-import uvloop
 from aiohttp import ClientSession, web
 
 from kvstore.api.app import build_app
@@ -32,6 +29,8 @@ from kvstore.operations import Put
 from kvstore.storage.disk_watch import DiskWatch
 from kvstore.testing import LocalCluster
 from kvstore.workflows import Worker, Workflows, continue_as_new, current, emit, publish, step, wait_signal, workflow
+from tests.api.browsers import DESK, MARKS, PATIENCE_MS, PHONE, POLL_PATIENCE_MS, Looker, log_in, playwright, says
+from tests.api.browsers import browser as browser
 from tests.api.sample_cluster import SampleAdmin, SampleCluster, SampleRouter, busy
 from tests.api.sample_runs import invoice, order
 from tests.client.fake_guard import TOKEN, Guard
@@ -39,28 +38,8 @@ from tests.node.serving import open_node
 from tests.service.secured import secured
 from tests.service.secured import token as token_of
 
-playwright = pytest.importorskip("playwright.async_api", reason="playwright is not installed (pip install .[test])")
-found = os.environ.get("KVSTORE_CHROMIUM") or shutil.which("chromium") or shutil.which("chromium-browser")
-pytestmark = [
-    pytest.mark.skipif(found is None, reason="no chromium in PATH; KVSTORE_CHROMIUM names one elsewhere"),
-    pytest.mark.asyncio(loop_scope="module"),
-]
-DESK, PHONE = {"width": 1_360, "height": 900}, {"width": 360, "height": 740}
-PATIENCE_MS = 10_000  # default timeout, generous enough for a shared machine
-POLL_PATIENCE_MS = 30_000  # after a slow response, the Workflows view pauses for up to 10 s
+pytestmark = MARKS
 SHOWN_SECONDS = 2.0  # from a node's crash until the page shows it, as docs/dashboard.md promises
-
-
-def pytest_asyncio_loop_factories() -> Mapping[str, Callable[[], asyncio.AbstractEventLoop]]:
-    return {"uvloop": uvloop.new_event_loop}
-
-
-@pytest_asyncio.fixture(scope="module", loop_scope="module")
-async def browser() -> AsyncIterator[Any]:
-    async with playwright.async_playwright() as running:
-        chromium = await running.chromium.launch(executable_path=found, args=["--no-sandbox"])
-        yield chromium
-        await chromium.close()
 
 
 class Site:
@@ -104,32 +83,6 @@ class Site:
         await self._runner.cleanup()
 
 
-class Looker:
-    """Opens pages and collects their errors."""
-
-    def __init__(self, browser: Any) -> None:
-        self._browser = browser
-        self._contexts: list[Any] = []
-        self.complaints: list[str] = []
-
-    async def open(self, url: str, *, size: dict[str, int] | None = None, theme: str = "light") -> Any:
-        context = await self._browser.new_context(viewport=size or DESK, color_scheme=theme, reduced_motion="reduce")
-        self._contexts.append(context)
-        page = await context.new_page()
-        page.set_default_timeout(PATIENCE_MS)
-        page.on("console", lambda message: self.complaints.append(f"{message.type}: {message.text}"))
-        page.on("pageerror", lambda error: self.complaints.append(str(error)))
-        await page.add_init_script(
-            "addEventListener('securitypolicyviolation', (e) => console.error('policy', e.violatedDirective))"
-        )
-        await page.goto(url)
-        return page
-
-    async def close(self) -> None:
-        for context in self._contexts:
-            await context.close()
-
-
 Sites = Callable[..., Any]
 
 
@@ -155,11 +108,6 @@ async def look(browser: Any, serve: Sites) -> AsyncIterator[Looker]:
     yield looker
     await looker.close()
     assert looker.complaints == []
-
-
-async def says(page: Any, selector: str, text: str) -> None:
-    """Wait until an element that matches `selector` contains `text`."""
-    await page.locator(selector, has_text=text).first.wait_for()
 
 
 @pytest.mark.slow
@@ -390,6 +338,21 @@ async def test_a_shard_without_a_leader_is_the_first_thing_said(look: Looker, se
     assert await page.locator("#unwell").is_checked()
 
 
+async def test_the_title_and_header_follow_the_verdict_in_every_view(look: Looker, serve: Sites) -> None:
+    site: Site = await serve(nodes=5, shards=12)
+    page = await look.open(f"{site.url}/#/keys")
+    await says(page, "#standing", "healthy")
+    await page.evaluate("() => { window.requestAnimationFrame = () => 0; }")  # as in a hidden tab
+    routes = list(site.cluster.routes)
+    site.cluster.kill("n3", heal=False)
+    await says(page, "#standing", "unavailable")
+    assert await page.title() == "● unavailable · kvstore"
+    site.cluster.down.clear()
+    site.cluster.routes, site.cluster.version = routes, site.cluster.version + 1
+    await says(page, "#standing", "healthy")
+    assert await page.title() == "kvstore"
+
+
 async def test_the_one_clock_that_is_off_is_named_even_if_it_is_that_of_the_node_that_is_asked(
     look: Looker, serve: Sites
 ) -> None:
@@ -549,8 +512,8 @@ async def test_keys_are_browsed_and_not_changed_unless_allowed(look: Looker, ser
         site.put(b"user/%03d" % number, b'{"n": %d}' % number)
     site.put(b"bin\xff", bytes(range(32)))
     page = await look.open(f"{site.url}/#/keys")
-    await says(page, "#found", "0x62696eff")
-    assert await page.locator("#found .key").all_inner_texts() == ["0x62696eff", "user/"]
+    await says(page, "#found", r"bin\xff")
+    assert await page.locator("#found .key").all_inner_texts() == [r"bin\xff", "user/"]
     await page.fill("#delimiter", "")
     await page.keyboard.press("Enter")
     await playwright.expect(page.locator("#found li")).to_have_count(100)
@@ -562,7 +525,7 @@ async def test_keys_are_browsed_and_not_changed_unless_allowed(look: Looker, ser
     await page.locator("#found button", has_text="user/072").click()
     await says(page, "#value pre", '"n": 72')
     await says(page, "#value", ", leader n")
-    assert await page.locator("#value button, #new:visible").count() == 0
+    assert await page.locator("#actions button:visible, #new:visible").count() == 0
     await says(page, "#mode", "read-only")
 
 
@@ -575,21 +538,21 @@ async def test_folders_are_opened_and_follow_changes(look: Looker) -> None:
         async def lists(*names: str) -> None:
             await playwright.expect(page.locator("#found .key")).to_have_text(list(names), timeout=PATIENCE_MS)
 
-        await lists("a", "b/", "logs/", "0xff2f")
+        await lists("a", "b/", "logs/", r"\xff/")
         await says(page, "#following", "live")
         await kv.put_many({"c/1": "", "c/2": ""})
         await kv.delete_range(many[1], b"logs0")
-        await lists("a", "b/", "c/", "logs/", "0xff2f")
+        await lists("a", "b/", "c/", "logs/", r"\xff/")
         await kv.delete_range(prefix="c/")
-        await lists("a", "b/", "logs/", "0xff2f")
-        await page.click("#found .folder:has-text('0xff2f')")
-        await lists("0xfe")
+        await lists("a", "b/", "logs/", r"\xff/")
+        await page.click("#found .folder >> nth=-1")
+        await lists(r"\xfe")
         await page.click("#path button:has-text('default')")
         await page.click("#found .folder:has-text('b/')")
         await lists("b/", "<img>/", "c")
         await page.click("#new")
         await page.keyboard.type("d/e")
-        await page.click("#value button:has-text('Save')")
+        await page.click("#edit-save")
         await lists("b/", "<img>/", "c", "d/")
         assert await kv.get("b/d/e") == b""
         await page.click("#found .folder:has-text('<img>')")
@@ -600,37 +563,6 @@ async def test_folders_are_opened_and_follow_changes(look: Looker) -> None:
         await page.keyboard.press("Enter")
         await lists("b/<img>/x::")
         await page.close()
-
-
-async def test_keys_are_changed_where_allowed_and_never_blindly(look: Looker, serve: Sites) -> None:
-    site: Site = await serve(nodes=3, shards=12, writes=True)
-    site.put(b"a", b"1")
-    page = await look.open(f"{site.url}/#/keys")
-    await page.locator("#found button", has_text="a").click()
-    await page.click("#value button:has-text('Edit')")
-    await page.fill("#value textarea", "zwei ✓")
-    await page.click("#value button:has-text('Save')")
-    await says(page, "#value pre", "zwei ✓")
-    assert site.router.state.data[b"a"].value == "zwei ✓".encode()
-    site.put(b"a", b"by another")
-    await page.click("#value button:has-text('Delete')")
-    await page.click("#value button:has-text('Really delete?')")
-    await says(page, "#value button", "The key has changed")
-    assert site.router.state.data[b"a"].value == b"by another"
-    # The browser itself logs the refused request (412).
-    assert all("412" in one for one in look.complaints), look.complaints
-    look.complaints.clear()
-    await page.click("#new")
-    await page.fill("#value input", "b")
-    await page.fill("#value textarea", "2")
-    await page.click("#value button:has-text('Save')")
-    await says(page, "#found", "b")
-    await page.click("#value button:has-text('Delete')")
-    await page.click("#value button:has-text('Really delete?')")
-    await says(page, "#value", "b was deleted")
-    assert b"b" not in site.router.state.data
-    await page.close()
-    look.complaints = [text for text in look.complaints if "status of 404" not in text]  # a TTL poll raced the delete
 
 
 async def test_user_text_is_never_markup(look: Looker, serve: Sites) -> None:
@@ -647,11 +579,6 @@ async def test_user_text_is_never_markup(look: Looker, serve: Sites) -> None:
     await says(page, "#value pre", bad)
     assert await page.locator("main img, main script").count() == 0
     assert "owned" not in await page.title()
-
-
-async def log_in(page: Any, token: str) -> None:
-    await page.fill("#token", token)
-    await page.press("#token", "Enter")
 
 
 async def test_a_monitor_logs_in_and_out(look: Looker, serve: Sites, tmp_path: Path) -> None:
@@ -685,7 +612,7 @@ async def test_a_tenant_sees_its_keys_until_revoked(look: Looker, serve: Sites, 
     assert await page.locator("#found li").count() == 1
     assert await page.locator("#path button").count() == 0, "no link leads outside the grant"
     assert await page.locator("nav a:visible").all_inner_texts() == ["Keys"]
-    assert guard.paths.count("/v1/events") == 1, "only before the login"
+    assert "/v1/events" not in guard.paths
     guard.token = "second"
     await says(page, "#login-problem", "expired or was revoked")
     assert "orders/17" not in await page.content()
@@ -703,10 +630,10 @@ async def test_keys_are_live_after_login_with_their_ttl_and_history(look: Looker
         await page.click("#found button:not(.folder)")
         await says(page, "#ttl", "expires in 1h")
         await says(page, "#history", "<b>first")
-        await page.click("#value button:has-text('Edit')")
+        await page.click("#edit")
         await page.fill("#value textarea", "draft")
         await kv.put(b"a/1", b"second", ttl=7_000)
-        await says(page, "#found", "6 B")
+        await page.locator("#current", has_text="second").wait_for(state="attached")
         assert await page.input_value("#value textarea") == "draft"
         await page.click("#value button:has-text('Cancel')")
         await says(page, "#current", "second")
@@ -880,9 +807,9 @@ async def test_a_run_is_signalled_retried_and_cancelled_where_allowed(look: Look
             await page.click("#run-retry")
             await says(page, "#run-facts", "signal 'never'")
             await page.click("#run-cancel")
-            await says(page, "#run-cancel", "Really cancel?")
+            await says(page, "#confirm", "Cancel run a/b in keyspace default?")
             assert not (await Workflows(kv).describe("a/b")).cancel_requested
-            await page.click("#run-cancel")
+            await page.click("#confirm-yes")
             await says(page, "#run-facts", "cancelled")
         await page.close()
     look.complaints = [text for text in look.complaints if "status of 401" not in text]

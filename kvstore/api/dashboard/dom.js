@@ -23,6 +23,8 @@ function fill(element, signature, make) {
   element.replaceChildren(...make().filter((child) => child !== null && child !== undefined && child !== false));
 }
 
+const setText = (element, text) => fill(element, text, () => [text]);
+
 /* Keep one child per item, in order. `make` creates a child and `renew` updates it. */
 function keyed(parent, items, keyOf, make, renew) {
   const known = (parent.known ??= new Map());
@@ -77,22 +79,6 @@ function duration(ms) {
 
 const clockTime = (ms) => new Date(ms).toLocaleTimeString("en-GB");
 const plural = (number, one, many = `${one}s`) => `${number.toLocaleString("en")} ${number === 1 ? one : many}`;
-
-/* Keys are strings with one character per byte. */
-const utf8 = new TextDecoder("utf-8", { fatal: true });
-const bytesOf = (key) => Uint8Array.from(key, (character) => character.charCodeAt(0));
-const fromBytes = (data) => Array.from(data, (byte) => String.fromCharCode(byte)).join("");
-const fromText = (text) => fromBytes(new TextEncoder().encode(text));
-const toBase64 = (key) => btoa(key);
-
-function keyText(key) {
-  try {
-    const text = utf8.decode(bytesOf(key));
-    // eslint-disable-next-line no-control-regex
-    if (!/[\u0000-\u001f\u007f]/.test(text)) return text;
-  } catch { /* no UTF-8: shown as hexadecimal */ }
-  return `0x${Array.from(key, (character) => character.charCodeAt(0).toString(16).padStart(2, "0")).join("")}`;
-}
 
 /* Node colours: well-separated hues of equal lightness, from green to violet. Red and amber mean trouble. */
 const HUES = [268, 142, 318, 226, 184, 293, 163, 247, 205, 305];

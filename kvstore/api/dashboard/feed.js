@@ -1,7 +1,7 @@
 /* Consumes GET /v1/events and joins its map with the status updates. */
 const SERIES_MAX = 300, EVENTS_MAX = 500, SILENT_MS = 4_500;
 const cluster = {
-  status: "connecting", since: Date.now(), hello: null, beat: null, version: -1, keyspaces: {}, shards: [], nodes: [], places: new Map(),
+  status: "connecting", since: Date.now(), writes: WRITES, hello: null, beat: null, version: -1, keyspaces: {}, shards: [], nodes: [], places: new Map(),
   series: [], events: [], skew: 0,
 };
 const listeners = new Set();
@@ -58,6 +58,7 @@ function onDisconnect() {
 
 function takeHello(hello) {
   cluster.hello = hello;
+  cluster.writes = hello.writes; // the node may have restarted since it served the page
   cluster.version = -1;
   cluster.skew = hello.at_ms - Date.now();
   cluster.series = hello.series.length >= cluster.series.length ? hello.series : cluster.series;
@@ -125,16 +126,18 @@ const now = () => Date.now() + cluster.skew; // on the node's clock
 const shardById = (id) => cluster.shards.find((shard) => shard.id === id);
 const keyspaceName = (number) => cluster.keyspaces[number] ?? String(number);
 const isHidden = (bound) => /\(hidden \d+\)$/.test(bound); // outside the viewer's grants
-function shardOfKey(key, keyspace) {
-  return cluster.shards.find((shard) => (keyspace === undefined || shard.keyspace === keyspace) && shard.start <= key && (!shard.end || key < shard.end));
+const holds = (shard, key) => shard.start <= key && (!shard.end || key < shard.end);
+
+function draw() {
+  for (const listener of listeners) listener();
 }
 
 function changed() {
+  showStanding(); // a hidden tab gets no animation frames, and its title must still follow
   if (drawing) return;
   drawing = true;
-  // Hidden tabs get no animation frames, so they redraw only when shown again.
   requestAnimationFrame(() => {
     drawing = false;
-    for (const listener of listeners) listener();
+    draw();
   });
 }

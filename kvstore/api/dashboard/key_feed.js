@@ -1,6 +1,7 @@
 /* Keeps the key browser's list current: open a watch, scan, then apply the watch's events.
+   The events bring the scan's pages to one moment, so it need not have one, and locks no shard.
    Every interruption starts over with a new scan, so no resume token or history is needed.
-   With a delimiter, the list is one level: an entry is a key, or a folder that stands for all keys that begin with its name.
+   The list holds no values. With a delimiter, the list is one level: an entry is a key, or a folder that stands for all keys that begin with its name.
    Invariant: the list holds at most SCAN_LIMIT entries per page requested, and the work per second is bounded. */
 const SCAN_LIMIT = 100, PAGES_MAX = 50; // pages stop at shard boundaries, so they may be short or empty
 const FLOOD_CHARACTERS = 500_000; // of events per second, about 2,000 small ones; beyond that, scanning is cheaper
@@ -9,22 +10,12 @@ const FOLDER_CHECK_MS = 500, FOLDER_CHECKS_MAX = 10; // per round
 /* `edge` is the last entry that the list covers, or null if it covers the whole range. */
 const listing = { query: null, pages: 1, items: [], edge: null, status: "", problem: "", loaded: false, run: null };
 
-const decodeField = (item, name) => (item[name] !== undefined ? fromText(item[name]) : atob(item[`${name}_base64`] ?? ""));
 const decodeItem = (item) => ({ ...item, key: decodeField(item, "key"), value: decodeField(item, "value") });
-const percent = (key) => Array.from(key, (character) => (/[A-Za-z0-9_~-]/.test(character) ? character : `%${character.charCodeAt(0).toString(16).padStart(2, "0").toUpperCase()}`)).join("");
-const pause = (ms) => new Promise((done) => { setTimeout(done, ms); });
 
 /* The name of the listed folder that holds the key, or null. The node applies the same rule. */
 function folderOf(key) {
   const { prefix = "", delimiter } = listing.query, at = delimiter && key.startsWith(prefix) ? key.indexOf(delimiter, prefix.length) : -1;
   return at < 0 ? null : key.slice(0, at + delimiter.length);
-}
-
-async function fetchJson(path, options) {
-  const response = await authorizedFetch(path, { ...options, headers: { Accept: "application/json", ...options?.headers } });
-  const body = await response.json();
-  if (!response.ok) throw Object.assign(new Error(body.detail ?? response.statusText), { code: body.code });
-  return body;
 }
 
 function stopFollowing() {
@@ -53,7 +44,8 @@ async function followOnce(range, stopped) {
   const rescan = () => { status = "refreshing"; connection.abort(); };
   const refill = () => { if (listing.edge !== null && listing.items.length < SCAN_LIMIT / 2) rescan(); };
   const take = (event) => {
-    takeChange(decodeItem(event));
+    if (signal.aborted) return;
+    takeChange(listing.query.keyspace, decodeItem(event));
     if (event.type === "delete") refill();
   };
   try {
@@ -85,16 +77,13 @@ async function loadKeys(range, signal) {
   const level = delimiter ? `&delimiter=${percent(delimiter)}` : "";
   let cursor = "";
   for (let pages = 0; cursor !== null && pages < listing.pages * PAGES_MAX && items.length < wanted; pages += 1) {
-    const page = await fetchJson(`/v1/kv/${range}${level}&limit=${Math.min(SCAN_LIMIT, wanted - items.length)}${cursor && `&cursor=${cursor}`}`, { signal });
+    const page = await fetchJson(`/v1/kv/${range}${level}&keys_only=true&consistent=false&limit=${Math.min(SCAN_LIMIT, wanted - items.length)}${cursor && `&cursor=${cursor}`}`, { signal });
     const folders = (page.folders ?? []).map((one) => ({ key: decodeField(one, "key"), folder: true }));
     items.push(...[...page.items.map(decodeItem), ...folders].sort((one, other) => (one.key < other.key ? -1 : 1)));
     cursor = page.cursor;
   }
   signal.throwIfAborted();
   Object.assign(listing, { items, edge: cursor === null ? null : items.at(-1)?.key ?? "", problem: "", loaded: true });
-  if (browser.chosen && isListed(browser.chosen.key) && folderOf(browser.chosen.key) === null) {
-    browser.chosen = items.find((item) => item.key === browser.chosen.key) ?? { ...browser.chosen, type: "delete" };
-  }
 }
 
 /* A delete may have emptied a folder, which only a scan can tell. A put during that scan keeps the folder. */
@@ -104,7 +93,7 @@ async function dropEmptyFolders(signal, dropped) {
     const doubted = listing.items.filter((one) => one.doubtedAt).sort((one, other) => one.doubtedAt - other.doubtedAt);
     for (const folder of doubted.slice(0, FOLDER_CHECKS_MAX)) {
       Object.assign(folder, { doubtedAt: 0, written: false });
-      const query = `prefix=${percent(folder.key)}&delimiter=${percent(delimiter)}&limit=1&keys_only=true`;
+      const query = `prefix=${percent(folder.key)}&delimiter=${percent(delimiter)}&limit=1&keys_only=true&consistent=false`;
       const page = await fetchJson(`/v1/kv/${encodeURIComponent(keyspace)}?${query}`, { signal });
       if (folder.written || page.items.length || page.folders.length || page.cursor !== null) continue;
       listing.items = listing.items.filter((one) => one !== folder);
@@ -120,9 +109,9 @@ function isListed(key) {
 }
 
 /* The scan, or the response to an edit, may already be ahead of a change. */
-function takeChange(item) {
-  if (item.key === browser.chosen?.key && item.mod_revision > browser.chosen.mod_revision) browser.chosen = item;
-  changed();
+function takeChange(keyspace, item) {
+  takeRecord(keyspace, item);
+  if (keyspace !== listing.query?.keyspace) return;
   const folder = folderOf(item.key), key = folder ?? item.key, deleted = item.type === "delete";
   if (!isListed(key)) return;
   const { items } = listing, at = items.findLastIndex((one) => one.key < key) + 1, known = items[at]?.key === key;
@@ -132,7 +121,7 @@ function takeChange(item) {
     return;
   }
   if (known && items[at].mod_revision >= item.mod_revision) return;
-  items.splice(at, known ? 1 : 0, ...(deleted ? [] : [folder === null ? item : { key, folder: true }]));
+  items.splice(at, known ? 1 : 0, ...(deleted ? [] : [folder === null ? { key, mod_revision: item.mod_revision } : { key, folder: true }]));
   if (items.length > listing.pages * SCAN_LIMIT) {
     items.pop();
     listing.edge = items.at(-1).key;

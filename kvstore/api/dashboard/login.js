@@ -1,12 +1,13 @@
 /* Logging in and out. The token is kept in this tab's sessionStorage and is sent only in the Authorization header. */
 const IDENTITY_MS = 3_000; // how often the role and grants are fetched again
-const login = { token: recall("token"), identity: null, needed: false, timer: 0 };
+const login = { token: recall("token"), identity: null, needed: false, asked: false, timer: 0 };
 
 function recall(name) {
   try { return sessionStorage.getItem(`kvstore-${name}`) ?? ""; } catch { return ""; }
 }
+/* Returns whether it was stored. Otherwise it lasts until reload. */
 function remember(name, value) {
-  try { sessionStorage.setItem(`kvstore-${name}`, value); } catch { /* without storage, a login lasts until reload */ }
+  try { sessionStorage.setItem(`kvstore-${name}`, value); return true; } catch { return false; }
 }
 
 const mayMonitor = () => !login.identity || Boolean(login.identity.role);
@@ -20,8 +21,8 @@ function fetchWith(token, path, options) {
 }
 
 async function authorizedFetch(path, options) {
-  const response = await fetchWith(login.token, path, options);
-  if (response.status === 401 && !login.needed) {
+  const { token } = login, response = await fetchWith(token, path, options);
+  if (response.status === 401 && !login.needed && token === login.token) {
     if (login.token || login.identity) logOut("Your access has expired or was revoked. Log in again.");
     else askForToken();
   }
@@ -40,6 +41,7 @@ function askForToken() {
 /* Reloads the page, which discards everything that was loaded with the token. */
 function logOut(notice) {
   login.needed = true;
+  forgetDrafts();
   remember("token", "");
   remember("notice", notice);
   location.reload();
@@ -56,6 +58,7 @@ async function refreshIdentity() {
 
 /* `identity` is null if the node did not answer. Without a role there is no event feed, so this sets the status. */
 function takeIdentity(identity) {
+  login.asked = true;
   if (identity) login.identity = identity.authentication ? identity : null;
   if (!mayMonitor()) {
     disconnect();
@@ -63,7 +66,7 @@ function takeIdentity(identity) {
     if (!mayView(view.name)) openView();
   } else if (!source) connect();
   clearTimeout(login.timer);
-  login.timer = setTimeout(refreshIdentity, IDENTITY_MS);
+  if (identity?.authentication ?? true) login.timer = setTimeout(refreshIdentity, IDENTITY_MS);
   changed();
 }
 
@@ -95,7 +98,7 @@ function showLogin() {
   fill(byId("principal"), `${identity?.name} ${identity?.role}`, () => [identity?.name, identity?.role ? ` (${identity.role})` : null]);
   byId("logout").hidden = !token;
   byId("raw").hidden = Boolean(token) || !mayMonitor(); // links cannot carry the header
-  for (const link of document.querySelectorAll("nav a")) link.hidden = !mayView(link.hash.slice(2));
+  for (const link of document.querySelectorAll("nav a")) link.hidden = !mayView(link.dataset.view);
 }
 
 byId("plaintext").hidden = isSecureContext;

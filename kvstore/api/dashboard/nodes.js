@@ -3,20 +3,20 @@ const NOTICES_SHOWN_MAX = 12;
 const VERDICT_LEVELS = { healthy: "good", unavailable: "bad" };
 const NOTICE_ACTIONS = {
   node: ({ node }) => pickNode(node),
-  shards: () => { location.hash = "#/shards?unwell=1"; },
+  shards: () => goTo("#/shards?unwell=1"),
   keyspaces: () => byId("tenants").scrollIntoView(),
 };
+const levelOf = (verdict) => (verdict ? VERDICT_LEVELS[verdict.state] ?? "warning" : "");
 const findingsOf = (node) => node.disk?.findings ?? [];
 const reasonsOf = (node) => node.health?.reasons ?? [];
 
 function showVerdict() {
   if (cluster.status === "gone") {
-    document.title = "○ disconnected · kvstore";
     fill(byId("verdict"), "gone", () => [el("strong", {}, el("i", { class: "dot" }), "Cluster status unknown: disconnected from this node")]);
     return;
   }
   const { verdict, notices } = cluster.beat;
-  const level = verdict ? VERDICT_LEVELS[verdict.state] ?? "warning" : "";
+  const level = levelOf(verdict);
   fill(byId("verdict"), JSON.stringify([verdict?.text, notices]), () => [
     el("strong", {}, el("i", { class: `dot ${level}` }), verdict?.text ?? "Asking the nodes…"),
     ...notices.slice(0, NOTICES_SHOWN_MAX).map((one) => (one.subject
@@ -24,7 +24,6 @@ function showVerdict() {
       : el("span", { class: `pill ${one.level}` }, one.text))),
     notices.length > NOTICES_SHOWN_MAX && el("span", { class: "pill" }, `and ${notices.length - NOTICES_SHOWN_MAX} more`),
   ]);
-  document.title = { good: "kvstore", "": "kvstore", bad: "● unavailable · kvstore" }[level] ?? `○ ${verdict.state} · kvstore`;
 }
 
 function showSums() {

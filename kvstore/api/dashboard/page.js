@@ -1,22 +1,36 @@
 /* Navigation, keyboard shortcuts, themes and connection status. */
 const VIEWS = { overview: "overview", shards: "shards", keys: "browser", workflows: "workflows" };
 const view = { name: "overview" };
+const navLink = (name) => document.querySelector(`nav [data-view="${name}"]`);
+/* Whether a view that loads data may do so: it is visible, and the caller's grants are known. */
+const isShown = (name) => view.name === name && !document.hidden && login.asked && !login.needed;
 
 function openView() {
   const [, name = "overview", query = ""] = /^#\/(\w+)(?:\?(.*))?$/.exec(location.hash) ?? [];
   view.name = Object.hasOwn(VIEWS, name) ? name : "overview";
   if (!mayView(view.name)) view.name = "keys";
-  const fields = new URLSearchParams(query);
+  const fields = new URLSearchParams(view.name === name ? query : "");
+  if (view.name === name) navLink(name).href = location.hash || "#/overview"; // the link leads back to this place
+  byId("confirm").close();
   if (view.name === "shards") openShards(fields);
   if (view.name === "keys") openKeys(fields);
   if (view.name === "workflows") openRuns(fields);
   for (const [one, id] of Object.entries(VIEWS)) byId(id).hidden = one !== view.name;
   for (const link of document.querySelectorAll("nav a")) {
-    if (link.hash === `#/${view.name}`) link.setAttribute("aria-current", "page");
+    if (link.dataset.view === view.name) link.setAttribute("aria-current", "page");
     else link.removeAttribute("aria-current");
   }
   showTip("");
-  changed();
+  draw(); // at once, so that no click meets the previous place's buttons
+}
+
+/* The verdict in the title and the header, whatever the view. */
+function showStanding() {
+  const gone = cluster.status === "gone", verdict = gone || login.needed || !mayMonitor() ? null : cluster.beat?.verdict, level = levelOf(verdict);
+  const title = gone ? "○ disconnected · kvstore" : { good: "kvstore", "": "kvstore", bad: "● unavailable · kvstore" }[level] ?? `○ ${verdict.state} · kvstore`;
+  if (document.title !== title) document.title = title;
+  Object.assign(byId("standing"), { hidden: !verdict, className: `pill ${level}`, title: verdict?.text ?? "" });
+  setText(byId("standing"), verdict?.state ?? "");
 }
 
 function showLink() {
@@ -74,23 +88,21 @@ function nextNode() {
 function focusSearch() {
   if (view.name === "overview") go("shards");
   if (view.name === "workflows") goToRuns({ run: "" });
-  if (view.name !== "keys") openView();
-  if (view.name === "workflows") showRuns();
   byId({ shards: "find", keys: "prefix", workflows: runs.query.list ? "schedules-prefix" : "runs-id" }[view.name]).focus();
 }
 
-const turn = (step) => (view.name === "workflows" ? turnRunsPage(step) : turnPage(step));
-const go = (name) => { location.hash = `#/${name}`; };
+const turn = (step) => ({ workflows: turnRunsPage, shards: turnPage })[view.name]?.(step);
+const go = (name) => goTo(navLink(name).hash);
 const KEYS = {
   1: () => go("overview"), 2: () => go("shards"), 3: () => go("keys"), 4: () => go("workflows"), d: toggleTheme, n: nextNode,
   w: () => setWidth(picked.width === "equal" ? "size" : "equal"),
-  k: () => { go("overview"); openView(); byId("ribbons").querySelector("canvas")?.focus(); },
+  k: () => { go("overview"); byId("ribbons").querySelector("canvas")?.focus(); },
   "/": focusSearch,
   "[": () => turn(-1), "]": () => turn(1), "?": () => byId("help").showModal(),
   Escape: () => { picked.shard = picked.node = null; showTip(""); changed(); },
 };
 addEventListener("keydown", (event) => {
-  if (event.ctrlKey || event.metaKey || event.altKey || login.needed || byId("help").open) return;
+  if (event.ctrlKey || event.metaKey || event.altKey || login.needed || document.querySelector("dialog[open]")) return;
   if (event.target.closest?.("input, textarea, select")) {
     if (event.key === "Escape") event.target.blur();
     return;
@@ -101,6 +113,10 @@ addEventListener("keydown", (event) => {
   action();
 });
 
+document.querySelector(".skip").addEventListener("click", (event) => {
+  event.preventDefault(); // following the link would replace the address
+  byId("main").focus();
+});
 byId("theme").addEventListener("click", toggleTheme);
 byId("shortcuts").addEventListener("click", KEYS["?"]);
 addEventListener("hashchange", openView);
@@ -113,5 +129,4 @@ onChange(showSecurity);
 onChange(showLink);
 setTheme(stored ?? (dark.matches ? "dark" : "light"));
 openView();
-if (login.token) refreshIdentity();
-else connect();
+refreshIdentity(); // also without a token: a client certificate may identify the caller

@@ -15,11 +15,15 @@ from aiohttp import web
 
 from kvstore.api.dashboard.warn_levels import WARN
 
+WRITES = web.AppKey("dashboard_writes", bool)  # in the page, because a caller without a role gets no event feed
 STYLES = ("theme.css", "page.css", "runs.css")
 SCRIPTS = (
     "dom.js",
+    "exact.js",
     "feed.js",
     "login.js",
+    "places.js",
+    "actions.js",
     "chart.js",
     "ribbon.js",
     "nodes.js",
@@ -29,6 +33,7 @@ SCRIPTS = (
     "activity.js",
     "key_feed.js",
     "key_details.js",
+    "key_editor.js",
     "browser.js",
     "runs.js",
     "run_timeline.js",
@@ -37,21 +42,21 @@ SCRIPTS = (
     "schedules.js",
     "page.js",
 )
-_SCRIPT = '(() => {\n"use strict";\nconst WARN = %s;\n%s\n})();\n'
+_SCRIPT = '(() => {\n"use strict";\nconst WARN = %s, WRITES = %s;\n%s\n})();\n'
 
 
 async def handle(request: web.Request) -> web.Response:
-    body, headers = _page()
+    body, headers = _page(request.app[WRITES])
     if request.headers.get("If-None-Match") == headers["ETag"]:
         return web.Response(status=304, headers=headers)
     return web.Response(body=body, content_type="text/html", charset="utf-8", headers=headers)
 
 
 @cache
-def _page() -> tuple[bytes, dict[str, str]]:
+def _page(writes: bool) -> tuple[bytes, dict[str, str]]:
     """The response body and headers."""
     style = "\n" + "\n".join(map(_asset, STYLES))
-    script = "\n" + _SCRIPT % (json.dumps(asdict(WARN)), "\n".join(map(_asset, SCRIPTS)))
+    script = "\n" + _SCRIPT % (json.dumps(asdict(WARN)), json.dumps(writes), "\n".join(map(_asset, SCRIPTS)))
     body = _asset("page.html").replace("{{STYLE}}", style).replace("{{SCRIPT}}", script).encode()
     policy = (
         "default-src 'none'",

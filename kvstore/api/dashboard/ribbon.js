@@ -144,7 +144,7 @@ function makeSpace(keyspace) {
   canvas.addEventListener("keydown", (event) => {
     const index = ribbon.shards.indexOf(picked.shard);
     const to = { ArrowLeft: index - 1, ArrowRight: index + 1, ArrowUp: index - ribbon.across, ArrowDown: index + ribbon.across, Home: 0, End: ribbon.shards.length - 1 }[event.key];
-    if (event.key === "Enter" && index >= 0) location.hash = `#/shards?find=${picked.shard.id}`;
+    if (event.key === "Enter" && index >= 0) goTo(addressOf("shards", { find: picked.shard.id }));
     else if (to !== undefined) pick(ribbon.shards[Math.max(0, Math.min(to, ribbon.shards.length - 1))]);
     else return;
     event.preventDefault();
@@ -218,7 +218,7 @@ function showShard() {
       fact("Shard", el("b", {}, String(shard.id)), " ", shard.trouble ? el("span", { class: shard.trouble >= TROUBLE.quorum ? "pill bad" : "pill warning" }, TROUBLE_TEXT[shard.trouble]) : ""),
       range, fact("Leader", shard.leader ? nodeName(shard.leader) : "none"), places, fact("Size", bytes(shard.bytes)),
       fact("Reads, writes", `${count(shard.reads)} /s, ${count(shard.writes)} /s`), fact("Epoch, term", `${shard.version}.${shard.conf}, ${shard.term}`),
-      isHidden(shard.start) || isHidden(shard.end) ? "" : fact("Data", el("a", { href: `#/keys?${new URLSearchParams({ keyspace: keyspaceName(shard.keyspace), start: toBase64(shard.start) })}` }, "browse keys")))];
+      isHidden(shard.start) || isHidden(shard.end) ? "" : fact("Data", el("a", { href: addressOf("keys", { keyspace: keyspaceName(shard.keyspace), start: keyText(shard.start) }) }, "browse keys")))];
   });
 }
 

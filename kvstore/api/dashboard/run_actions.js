@@ -1,54 +1,51 @@
 /* Retries, cancels, signals and forks the run that is shown. Like editing keys, it requires --dashboard-writes. */
-const runActions = { path: "", confirming: false, signal: null, fork: null };
-const randomId = () => crypto.getRandomValues(new Uint32Array(4)).join("-");
-const reportAction = (text) => setText(byId("run-feedback"), text);
+const runActions = { path: "", fork: null };
+const signalDraftId = (path) => JSON.stringify(["signal", path]);
 
-/* Returns the response, or null after reporting an error. */
-async function actOnRun(action, body, describe, extraHeaders = {}) {
-  const { path } = runs, headers = body ? { "Content-Type": "application/json", ...extraHeaders } : {};
-  reportAction("Sending…");
-  let response = null, text;
-  try {
-    response = await fetchJson(`${path}/${action}`, { method: "POST", body, headers, signal: AbortSignal.timeout(RUNS_TIMEOUT_MS) });
-    text = describe(response);
-  } catch (error) {
-    text = error.code ? error.message : "The node did not answer, so the request may have been applied.";
-  }
-  if (runs.path === path) reportAction(text);
+/* Sends a write about what the view showed at `path`, and reports it in `status`. Resolves as `write` does. */
+async function writeInView(path, status, request, describe) {
+  const report = (text) => { if (runs.path === path) setText(status, text); };
+  const outcome = await write(request, report), { answer, refusal } = outcome;
+  const advice = request.id ? "Sending it again applies it at most once." : "The page shows the result once the node answers.";
+  report(answer ? describe(answer) : refusal?.message ?? `No answer, so the outcome is unknown. ${advice}`);
   stopPollingRuns(); // the next refresh starts at once
-  changed();
-  return response;
+  return outcome;
+}
+const writeToRun = (path, action, request, describe) => writeInView(path, byId("run-feedback"), { ...request, path: `${path}/${action}` }, describe);
+
+async function cancelRun(path) {
+  if (!(await confirmed("Cancel run", runs.query.run, runs.query.keyspace))) return;
+  await writeToRun(path, "cancel", {}, (done) => (done.cancel_requested ? "Cancellation requested." : "The run has already finished."));
 }
 
-function cancelRun() {
-  runActions.confirming = !runActions.confirming;
-  changed();
-  if (!runActions.confirming) actOnRun("cancel", null, (done) => (done.cancel_requested ? "Cancellation requested." : "The run has already finished."));
+/* A signal keeps its id until it is changed or known to have arrived, so that sending it again delivers it once. */
+function keepSignal(path) {
+  const name = byId("run-signal-name").value, value = byId("run-signal-value").value;
+  keepDraft(signalDraftId(path), name || value ? { name, value, id: randomId() } : null);
 }
 
-/* A signal keeps its id until it is known to have arrived, so that sending it again after an error delivers it once. */
-async function signalRun(event) {
-  event.preventDefault();
-  const name = byId("run-signal-name").value, value = byId("run-signal-value").value.trim() || "null";
-  try {
-    JSON.parse(value);
-  } catch {
-    return reportAction('The value must be JSON. A string needs double quotes, as in "text".');
-  }
-  const content = JSON.stringify([name, value]);
-  if (runActions.signal?.content !== content) runActions.signal = { content, id: randomId() };
-  // The value is sent as it was typed, since parsing would round large integers.
-  const body = `{"name": ${JSON.stringify(name)}, "signal_id": "${runActions.signal.id}", "value": ${value}}`;
-  if (await actOnRun("signal", body, (done) => (done.created ? "Signal sent." : "The signal was already sent."))) runActions.signal = null;
+function showSignal(path) {
+  const { name = "", value = "" } = drafts.get(signalDraftId(path)) ?? {};
+  [byId("run-signal-name").value, byId("run-signal-value").value] = [name, value];
+}
+
+async function signalRun(path) {
+  const id = signalDraftId(path), draft = drafts.get(id), value = draft.value.trim() || "null", { doubted } = draft;
+  if (!isJson(value)) return setText(byId("run-feedback"), 'The value must be JSON. A string needs double quotes, as in "text".');
+  keepDraft(id, Object.assign(draft, { doubted: true }));
+  const body = `{"name": ${JSON.stringify(draft.name)}, "value": ${value}}`; // as it was typed, since parsing would round numbers
+  const { answer, refusal } = await writeToRun(path, "signal", { body, id: draft.id, doubted }, () => "Signal sent.");
+  if (drafts.get(id) !== draft) return; // the next one is being typed
+  keepDraft(id, answer ? null : Object.assign(draft, { doubted: !refusal }));
+  if (runs.path === path) showSignal(path);
 }
 
 /* Likewise, repeating a fork after an error starts one run. */
-async function forkRun(event) {
-  event.preventDefault();
-  const { path } = runs, step = byId("run-fork-step").value;
-  if (runActions.fork?.step !== step) runActions.fork = { step, key: randomId() };
-  const done = await actOnRun("fork", JSON.stringify({ from_step: step }), () => "Forked.", { "Idempotency-Key": runActions.fork.key });
-  if (done && runs.path === path) goToRuns({ run: done.id });
+async function forkRun(path) {
+  const step = byId("run-fork-step").value;
+  if (runActions.fork?.step !== step) runActions.fork = { step, id: randomId() };
+  const { answer } = await writeToRun(path, "fork", { body: JSON.stringify({ from_step: step }), id: runActions.fork.id }, () => "Forked.");
+  if (answer && runs.path === path && view.name === "workflows") goToRuns({ run: answer.id });
 }
 
 function showForkSteps(run) {
@@ -60,22 +57,25 @@ function showForkSteps(run) {
 
 function showRunActions(run) {
   if (runActions.path !== runs.path) {
-    Object.assign(runActions, { path: runs.path, confirming: false, signal: null, fork: null });
-    byId("run-signal").reset();
-    reportAction("");
+    Object.assign(runActions, { path: runs.path, fork: null });
+    showSignal(runs.path);
+    setText(byId("run-feedback"), "");
   }
-  byId("run-actions").hidden = !run || !mayEdit(runsKeyspace(), "workflows/");
+  byId("run-actions").hidden = !run || !mayEdit(runs.query.keyspace, "workflows/");
   if (!run) return;
   showForkSteps(run);
   byId("run-retry").hidden = !["failed", "paused"].includes(run.status);
   byId("run-cancel").hidden = byId("run-signal").hidden = Boolean(run.finished_at);
-  setText(byId("run-cancel"), runActions.confirming ? "Really cancel?" : "Cancel run");
   const names = [...new Set(run.timeline.filter((entry) => entry.kind === "signal" && entry.status === "waiting").map((entry) => entry.name))];
   fill(byId("run-signal-names"), JSON.stringify(names), () => names.map((name) => el("option", { value: name })));
 }
 
-byId("run-retry").addEventListener("click", () => actOnRun("retry", null, () => "Retrying."));
-byId("run-cancel").addEventListener("click", cancelRun);
-byId("run-cancel").addEventListener("blur", () => { runActions.confirming = false; changed(); });
-byId("run-signal").addEventListener("submit", signalRun);
-byId("run-fork").addEventListener("submit", forkRun);
+const onRun = (action) => (event) => {
+  event.preventDefault();
+  act(runs.path, () => action(runs.path));
+};
+byId("run-retry").addEventListener("click", onRun((path) => writeToRun(path, "retry", {}, () => "Retrying.")));
+byId("run-cancel").addEventListener("click", onRun(cancelRun));
+byId("run-signal").addEventListener("input", () => keepSignal(runs.path));
+byId("run-signal").addEventListener("submit", onRun(signalRun));
+byId("run-fork").addEventListener("submit", onRun(forkRun));

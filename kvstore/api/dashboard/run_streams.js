@@ -25,7 +25,7 @@ async function loadRunStream(run, stopped) {
 
 function streamRow(event, retries) {
   const discarded = event.kind === "value" && retries.some((one) => one.step === event.step && one.since <= event.position && event.position < one.position);
-  const text = event.kind === "retry" ? `step ${event.step} begins again (attempt ${event.attempt})` : JSON.stringify(event.value);
+  const text = event.kind === "retry" ? `step ${event.step} begins again (attempt ${event.attempt})` : event.value;
   return el("li", { value: event.position, class: discarded ? "discarded" : event.kind === "retry" ? "retry" : "emitted" },
     text.length > STREAM_VALUE_CHARACTERS ? `${text.slice(0, STREAM_VALUE_CHARACTERS)}… (truncated)` : text);
 }

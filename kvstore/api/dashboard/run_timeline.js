@@ -7,7 +7,7 @@ const timeline = { rows: TIMELINE_ROWS, shortened: true, run: null };
 const isWork = (entry) => entry.kind === "step" || entry.kind === "compensation";
 const factList = (facts) => Object.entries(facts).filter(([, value]) => value).map(([name, value]) => el("div", {}, el("dt", {}, name), el("dd", {}, value)));
 const textBlock = (text, kind) => el("pre", { tabindex: "0", class: kind }, text.length > PRETTY_MAX ? `${text.slice(0, PRETTY_MAX)}\n… (truncated)` : text);
-const payloadBlock = (value) => textBlock(JSON.stringify(value, null, 2));
+const payloadBlock = (json) => textBlock(indented(json));
 
 /* The traceback without the frames of the worker and of asyncio. A frame's source lines are indented further than it. */
 function ownFrames(traceback) {
@@ -85,7 +85,7 @@ function showTimelineRow(details, row, start, scale) {
     el("dl", {}, ...factList({
       Started: dateTime(row.started_at), Finished: row.finished_at && dateTime(row.finished_at), Position: row.position, Child: row.child && runLink(row.child),
     })),
-    row.result !== null && payloadBlock(row.result), row.error && tracebackBlock(row.error.traceback || errorText(row.error)),
+    row.result !== "null" && payloadBlock(row.result), row.error && tracebackBlock(row.error.traceback || errorText(row.error)),
   ]);
 }
 
@@ -113,7 +113,7 @@ function showRun(run) {
   byId("run-publications").hidden = !published.length;
   keyed(byId("run-published"), published, ([name]) => name, () => el("div", {}, el("dt", {}), el("dd", {})), ({ children }, [name, value]) => {
     setText(children[0], name);
-    fill(children[1], JSON.stringify(value), () => [payloadBlock(value)]);
+    fill(children[1], value, () => [payloadBlock(value)]);
   });
   showRunStream(run);
   if (!run) return;

@@ -12,20 +12,17 @@ const elapsed = (seconds) => (seconds < 1 ? `${Math.max(0, Math.round(seconds * 
 const dateTime = (seconds) => new Date(seconds * 1_000).toLocaleString("sv");
 const runEnd = (run) => run.finished_at ?? Math.max(run.updated_at, now() / 1_000);
 const errorText = (error) => (error.message ? `${error.type}: ${error.message}` : error.type);
-const setText = (element, text) => fill(element, text, () => [text]);
-const queryText = (fields) => new URLSearchParams(Object.entries(fields).filter(([, value]) => value)).toString();
-const runsAddress = (changes) => `#/workflows?${queryText({ ...runs.query, keyspace: runsKeyspace(), ...changes })}`;
+const runsAddress = (changes) => addressOf("workflows", { ...runs.query, ...changes });
 const runLink = (id) => el("a", { class: "key", href: runsAddress({ run: id }), title: id }, id);
 const tagLinks = (run) => Object.entries(run.tags ?? {}).map((pair) => pair.join("="))
   .map((tag) => el("a", { class: "tag", href: runsAddress({ tag, run: "", cursor: "", list: "", prefix: "" }), title: tag }, tag));
-const goToRuns = (changes) => { location.hash = runsAddress(changes); };
+const goToRuns = (changes) => goTo(runsAddress(changes));
 
 /* The keyspaces whose runs the caller may read. */
 function runKeyspaces() {
   const grants = ownGrants()?.filter((grant) => "workflows/".startsWith(decodeField(grant, "prefix")));
   return grants ? [...new Set(grants.map((grant) => grant.keyspace))] : Object.values(cluster.keyspaces);
 }
-const runsKeyspace = () => runs.query.keyspace || runKeyspaces()[0];
 
 function openRuns(fields) {
   runs.query = Object.fromEntries(RUN_FIELDS.map((name) => [name, fields.get(name) ?? ""]));
@@ -39,19 +36,19 @@ function openRuns(fields) {
 
 /* The request for the current address, or "" while there is none to make. */
 function runsPath() {
-  if (!runKeyspaces().length) return "";
+  if (!runs.query.keyspace || !runKeyspaces().length) return "";
   if (runs.query.list) return `${schedulesBase()}?${queryText({ prefix: runs.query.prefix, cursor: runs.query.cursor, limit: RUNS_PER_PAGE })}`;
-  const { run, status, name, tag, cursor } = runs.query, base = `/v1/workflows/${encodeURIComponent(runsKeyspace())}`;
+  const { run, status, name, tag, cursor } = runs.query, base = `/v1/workflows/${encodeURIComponent(runs.query.keyspace)}`;
   return run ? `${base}/${encodeURIComponent(run)}` : `${base}?${queryText({ status, name, tag, cursor, limit: RUNS_PER_PAGE })}`;
 }
 
-/* Keeps the digits of integers that a JavaScript number would round. */
-const exactIntegers = (_, value, context) => (Number.isInteger(value) && !Number.isSafeInteger(value) && JSON.rawJSON ? JSON.rawJSON(context.source) : value);
+/* The members that hold a run's own data. They stay JSON text. */
+const PAYLOADS = /^"(input|result|timeline"\."result|signals"\."value|events"\."value|published"\.".*)"$/s;
 
 async function loadRuns(stopped, path = runs.path) {
   try {
     const response = await authorizedFetch(path, { signal: AbortSignal.any([stopped, AbortSignal.timeout(RUNS_TIMEOUT_MS)]) });
-    const body = JSON.parse(await response.text(), exactIntegers);
+    const body = parseExcept(await response.text(), PAYLOADS);
     if (response.ok) return { data: body, problem: null };
     const temporary = response.status >= 500 || body.retry !== "never";
     return { data: temporary ? runs.data : null, problem: body.detail };
@@ -120,19 +117,20 @@ function runsNote() {
 }
 
 function showRuns() {
+  if (!runs.query.keyspace && runKeyspaces().length) return goTo(runsAddress({ keyspace: runKeyspaces()[0] }), { replace: true });
   const path = runsPath();
   if (path !== runs.path) {
     stopPollingRuns();
     Object.assign(runs, { path, data: null, problem: null });
   }
   if (path && !runs.poll) pollRuns();
-  const { data, problem, query } = runs, keyspace = runsKeyspace(), names = [...new Set([...runKeyspaces(), keyspace])];
-  fill(byId("runs-keyspace"), `${keyspace} ${names}`, () => names.map((name) => el("option", { selected: name === keyspace }, name)));
+  const { data, problem, query } = runs, { keyspace } = query;
+  showKeyspaces(byId("runs-keyspace"), runKeyspaces(), keyspace);
   byId("runs-filter").hidden = byId("runs-switch").hidden = !path || Boolean(query.run);
   byId("runs-open").hidden = !path || Boolean(query.run || query.list);
   for (const id of ["runs-status", "runs-name", "runs-tag"]) byId(id).hidden = Boolean(query.list);
   byId("schedules-prefix").hidden = !query.list;
-  byId("runs-switch").href = `#/workflows?${queryText({ keyspace, list: query.list ? "" : "schedules" })}`;
+  byId("runs-switch").href = addressOf("workflows", { keyspace, list: query.list ? "" : "schedules" });
   setText(byId("runs-switch"), query.list ? "Runs" : "Schedules");
   const back = runsAddress({ run: "" });
   fill(byId("runs-title"), `${back} ${query.run}`, () => (query.run && path
@@ -169,5 +167,5 @@ byId("runs-open").addEventListener("submit", (event) => {
 });
 byId("runs-newer").addEventListener("click", () => turnRunsPage(-1));
 byId("runs-older").addEventListener("click", () => turnRunsPage(1));
-onChange(() => (view.name === "workflows" && !document.hidden && !login.needed ? showRuns() : stopPollingRuns()));
+onChange(() => (isShown("workflows") ? showRuns() : stopPollingRuns()));
 document.addEventListener("visibilitychange", () => { if (document.hidden) stopPollingRuns(); });

@@ -1,26 +1,16 @@
 /* The list of schedules in the Workflows view. runs.js loads it, in place of the runs. Pausing requires --dashboard-writes. */
 const SCHEDULE_LATE_SECONDS = 60;
 const scheduleActions = { path: "" };
-const schedulesBase = () => `/v1/schedules/${encodeURIComponent(runsKeyspace())}`;
-const reportSchedule = (text) => setText(byId("schedules-feedback"), text);
+const schedulesBase = () => `/v1/schedules/${encodeURIComponent(runs.query.keyspace)}`;
 
 function scheduleStatus(schedule) {
   if (schedule.paused) return ["paused", "warning"];
   return schedule.next_tick && schedule.next_tick < now() / 1_000 - SCHEDULE_LATE_SECONDS ? ["late", "bad"] : ["active", "good"];
 }
 
-async function setSchedulePaused(name, paused) {
-  const { path } = runs;
-  let text = `${name} is ${paused ? "paused" : "resumed"}.`;
-  reportSchedule("Sending…");
-  try {
-    await fetchJson(`${schedulesBase()}/${encodeURIComponent(name)}/${paused ? "pause" : "resume"}`, { method: "POST", signal: AbortSignal.timeout(RUNS_TIMEOUT_MS) });
-  } catch (error) {
-    text = error.code ? error.message : "The node did not answer, so the request may have been applied.";
-  }
-  if (runs.path === path) reportSchedule(text);
-  stopPollingRuns(); // the next refresh starts at once
-  changed();
+function setSchedulePaused(name, paused) {
+  const target = `${schedulesBase()}/${encodeURIComponent(name)}`, request = { path: `${target}/${paused ? "pause" : "resume"}`, repeatable: true };
+  act(target, () => writeInView(runs.path, byId("schedules-feedback"), request, () => `${name} is ${paused ? "paused" : "resumed"}.`));
 }
 
 /* The button stays the same element when its label changes, so it keeps the focus. */
@@ -34,10 +24,10 @@ function showScheduleButton(cell, schedule, editable) {
 }
 
 function showSchedules(page) {
-  if (scheduleActions.path !== runs.path) reportSchedule("");
+  if (scheduleActions.path !== runs.path) setText(byId("schedules-feedback"), "");
   scheduleActions.path = runs.path;
   const table = byId("schedules"), labels = [...table.tHead.rows[0].cells].map((cell) => cell.textContent);
-  const editable = mayEdit(runsKeyspace(), "workflows/");
+  const editable = mayEdit(runs.query.keyspace, "workflows/");
   table.hidden = !page?.schedules.length;
   table.classList.toggle("editable", editable);
   keyed(table.tBodies[0], page?.schedules ?? [], (schedule) => schedule.name, () => el("tr", {}, ...labels.map((label) => el("td", { "data-label": label }))), ({ cells }, schedule) => {

@@ -1,5 +1,6 @@
 /* The paged, sortable shard list, searchable by id, key or node. */
 const PAGE = 50;
+/* Mirrors the address. */
 const list = { sort: "key", down: false, page: 0, find: "", unwell: false };
 const COLUMNS = [
   ["id", "Shard", (shard) => shard.id], ["key", "From key", (shard) => shard.place], ["", "To key"], ["leader", "Leader", (shard) => shard.leader ?? ""],
@@ -14,11 +15,11 @@ function found() {
   if (text) {
     // Shard ids and node names take precedence. Quoted text is always a key.
     const quoted = /^"(.*)"$/.exec(text), named = quoted ? undefined : shardById(Number(text));
-    const holder = shardOfKey(fromText(quoted ? quoted[1] : text));
+    const key = unescaped(quoted ? quoted[1] : text); // each keyspace has a shard for it
     const isOn = (shard) => shard.voters.includes(text) || shard.learners.includes(text) || shard.leader === text;
     if (named) shards = shards.filter((shard) => shard === named);
     else if (!quoted && cluster.places.has(text)) shards = shards.filter(isOn);
-    else shards = shards.filter((shard) => shard === holder && !isHidden(shard.start) && !isHidden(shard.end));
+    else shards = shards.filter((shard) => holds(shard, key) && !isHidden(shard.start) && !isHidden(shard.end));
   }
   const value = COLUMNS.find(([name]) => name === list.sort)[2];
   const order = (a, b) => { const one = value(a), other = value(b); return one < other ? -1 : one > other ? 1 : a.place - b.place; };
@@ -54,12 +55,12 @@ function showHeadings() {
   });
 }
 
-function sortBy(name) {
-  list.down = list.sort === name ? !list.down : ["bytes", "reads", "writes", "trouble"].includes(name);
-  list.sort = name;
-  list.page = 0;
-  showList();
+function changeList(changes) {
+  const { sort, down, page, find, unwell } = { ...list, page: 0, ...changes };
+  goTo(addressOf("shards", { find, unwell: unwell && 1, sort: sort !== "key" && sort, down: down && 1, page: page > 0 && page + 1 }), { replace: true });
 }
+
+const sortBy = (sort) => changeList({ sort, down: list.sort === sort ? !list.down : ["bytes", "reads", "writes", "trouble"].includes(sort) });
 
 function makeShard() {
   return el("tr", {}, ...COLUMNS.map(([, label]) => el("td", { "data-label": label, class: RIGHT.has(label) ? "n" : label === "Epoch" || label === "To key" ? "wide-only" : undefined })));
@@ -83,28 +84,18 @@ function renewShard(row, shard) {
   texts.forEach(([value, make], index) => fill(row.cells[index], JSON.stringify([shard.id, value, down, document.documentElement.dataset.theme]), make));
 }
 
-function turnPage(step) {
-  list.page += step;
-  showList();
-}
+const turnPage = (step) => changeList({ page: list.page + step });
 
 byId("before").addEventListener("click", () => turnPage(-1));
 byId("after").addEventListener("click", () => turnPage(1));
-byId("find").addEventListener("input", (event) => {
-  list.find = event.target.value;
-  list.page = 0;
-  showList();
-});
-byId("unwell").addEventListener("change", (event) => {
-  list.unwell = event.target.checked;
-  list.page = 0;
-  showList();
-});
+byId("find").addEventListener("input", (event) => changeList({ find: event.target.value }));
+byId("unwell").addEventListener("change", (event) => changeList({ unwell: event.target.checked }));
 function openShards(fields) {
-  if (fields.has("find") || fields.has("unwell")) {
-    list.find = byId("find").value = fields.get("find") ?? "";
-    list.unwell = byId("unwell").checked = fields.has("unwell");
-    list.page = 0;
-  }
+  Object.assign(list, {
+    find: fields.get("find") ?? "", unwell: fields.has("unwell"), down: fields.has("down"), page: (parseInt(fields.get("page"), 10) || 1) - 1,
+    sort: COLUMNS.find(([name]) => name && name === fields.get("sort"))?.[0] ?? "key",
+  });
+  if (byId("find").value !== list.find) byId("find").value = list.find;
+  byId("unwell").checked = list.unwell;
 }
 onChange(() => { if (view.name === "shards" && cluster.beat) showList(); });
