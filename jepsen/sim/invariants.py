@@ -183,6 +183,7 @@ class InvariantChecker:
             state.floor,
             state.session_count,
             state.answer_count,
+            state.sessions.executed.size,
             state.descriptor,
             state.conf_state,
             state.settings,

@@ -46,6 +46,7 @@ _COUNTERS: Mapping[str, tuple[int, Callable[[Metrics], int]]] = {
     "overload_refusals": (300, _overload_refusals),
     "audit_diverted": (300, lambda metrics: metrics.audit_diverted),
     "result_trims": (300, lambda metrics: metrics.result_trims),
+    "idempotency_refusals": (300, lambda metrics: metrics.idempotency_refusals),
     "sessions_expired": (300, lambda metrics: metrics.sessions_expired),
     "connections_refused": (300, lambda metrics: metrics.connections_refused),
     "handshakes_failed": (300, lambda metrics: metrics.tls_handshakes_failed),

@@ -28,6 +28,7 @@ POLL_SECONDS = 0.1
 REMEMBERED_MAX = 16_000
 """Limit on the sessions plus stored results of a shard that is to be merged. Combining two tables of this size
 blocks the event loop for about 50 ms, and a table can be ten times as large."""
+EXECUTED_BYTES_EACH = 64  # of executed keys, which take about as long to combine as one session
 
 _encode = msgspec.msgpack.Encoder().encode
 
@@ -132,7 +133,7 @@ class MergeAdmin:
         descriptor, state = replica.leads, replica.state
         if descriptor is None or state is None:  # its log may hold a split or a merge that is not applied yet
             raise NotLeader(f"the leader of shard {shard} was just elected and is still applying its log")
-        remembered = state.session_count + state.answer_count
+        remembered = state.session_count + state.answer_count + state.sessions.executed.size // EXECUTED_BYTES_EACH
         if remembered > REMEMBERED_MAX:
             raise Conflict(
                 f"shard {shard} holds {remembered:,} client sessions and stored results, too many for a merge "

@@ -109,6 +109,7 @@ _COUNTERS: tuple[tuple[str, str, str], ...] = (
     ("splits", "kvstore_shard_splits", "Splits applied, counted by every replica."),
     ("merges", "kvstore_shard_merges", "Merges applied, counted by every replica."),
     ("sessions_expired", "kvstore_sessions_expired", "Mutations rejected with SESSION_EXPIRED."),
+    ("idempotency_refusals", "kvstore_idempotency_refusals", "New idempotency keys refused for lack of memory."),
     ("result_trims", "kvstore_result_trims", "Times that a leader dropped stored results early to save memory."),
     ("keys_expired", "kvstore_keys_expired", "Keys deleted by their TTL, counted by the leader."),
     ("lock_waits", "kvstore_lock_conflicts", "Operations that met a transaction's lock."),
@@ -223,7 +224,7 @@ _GAUGES: Mapping[str, tuple[str, str]] = {
         "direction",
         "How far the store's time is ahead of or behind the clocks, at most, in the shards that the node leads.",
     ),
-    "kvstore_memory_bytes": ("kind", "Memory use: tables, records, session_answers, staged."),
+    "kvstore_memory_bytes": ("kind", "Memory use: tables, records, session_answers, executed_keys, staged."),
     "kvstore_memory_budget_bytes": ("", "The node's memory budget, from --memory."),
     "kvstore_pool_bytes": ("pool,kind", "The pools that buffers take their memory from: used, size, available."),
     "kvstore_pool_shed": ("pool", "Work that was refused because a pool, or its keyspace's share of it, was full."),
@@ -347,6 +348,7 @@ class Metrics:
         self.splits = 0
         self.merges = 0
         self.sessions_expired = 0
+        self.idempotency_refusals = 0
         self.result_trims = 0
         self.keys_expired = 0
         self.lock_waits = 0

@@ -1,7 +1,8 @@
 """Keeps the results that a node's shards store for retries within the pool `stored_results`.
 
 Each shard's own limit is about 90 MB. The results are replicated state, so only a log entry can drop them: every
-leader trims those of its shards that hold more than an equal part, oldest results first.
+leader trims those of its shards that hold more than an equal part, oldest results first. Executed keys count
+towards a shard's part, but cannot be trimmed; replica/key_memory.py bounds them.
 
 Invariant: a result is evicted only after KEPT_MS, so a client's own retries and a running commit still find theirs.
 """
@@ -43,6 +44,7 @@ class ResultTrim:
         held = [(one.state.sessions.memory_bytes, one, one.state) for one in self._replicas.values() if one.state]
         sizes, pool = [size for size, _, _ in held], self._counted.pool
         self._counted.resize(sum(sizes))
+        environment.executed_bytes = sum([state.sessions.executed.size for _, _, state in held])
         if pool.used <= min(pool.floor, pool.total):  # more could lose their room, or expire, without a write
             self._fitted_at = environment.metrics.applies
             return
@@ -73,9 +75,14 @@ def _step(replica: Replica, state: ShardState, *, too_large: bool) -> TrimResult
     if replica.maintainer.pending(TrimResults):
         return None
     sessions, now = state.sessions, replica.stamp_now()
+    expired = now - sessions.limits.window_ms
+    if expired >= sessions.ages_from and sessions.executed.expired_slots(expired):
+        return TrimResults(0, 0)
+    if not sessions.table:
+        return None
     oldest = sessions.oldest_end(1)
     if not too_large:
-        return TrimResults(0, 0) if oldest <= min(sessions.horizon(now), now - sessions.limits.window_ms) else None
+        return TrimResults(0, 0) if oldest <= min(sessions.horizon(now), expired) else None
     if sessions.has_large_before(now - LARGE_KEPT_MS):
         return TrimResults(0, now - LARGE_KEPT_MS)
     if oldest > now - KEPT_MS:

@@ -36,7 +36,8 @@ def add_byte_gauges(metrics: Metrics, host: HostDriver, links: Links, log: EnvLo
         lambda: {
             "tables": state.table_bytes,
             "records": state.cached_bytes,
-            "session_answers": sum(one.state.sessions.memory_bytes for one in replicas.values() if one.state),
+            "session_answers": sum(one.state.sessions.results_bytes for one in replicas.values() if one.state),
+            "executed_keys": sum(one.state.sessions.executed.size for one in replicas.values() if one.state),
             "staged": sum(one.proposals.staged_bytes for one in replicas.values()),
         },
     )

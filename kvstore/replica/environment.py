@@ -164,6 +164,7 @@ class Environment:
 
     # Memory that replicas share
     crowded_bytes: int = 0  # of the small writes that were admitted since the memory table had room for bulk ones
+    executed_bytes: int = 0  # of all replicas' executed keys; from host/result_trim
     timer_pool: TimerPool = field(default_factory=TimerPool)  # for the timers of TTLs; balanced by host/upkeep
 
     _routes: RouteTable | None = field(default=None, init=False)

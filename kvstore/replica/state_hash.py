@@ -1,8 +1,9 @@
 """The hash of one replica's state at one log index, computed in short steps.
 
 Invariant: the hash depends only on the applied log, not on flushes, restarts, snapshots or the storage format. It
-           covers the log position, range, epoch, revision, settings, history index, timers, locks, data and planes.
-           Size estimates are local to a replica, and client sessions and history blocks expire, so they are left out.
+           covers the log position, range, epoch, revision, settings, history index, timers, locks, executed keys,
+           data and planes. Size estimates are local to a replica, and client sessions and history blocks expire, so
+           they are left out.
 Invariant: any change to the hashed bytes needs a new SCHEME. Otherwise a rolling upgrade would rebuild sound replicas.
 """
 
@@ -13,6 +14,7 @@ from itertools import islice
 import msgspec
 
 from kvstore.base.limits import KIB
+from kvstore.state.executed_keys import encode_block
 from kvstore.state.shard import ShardState
 from kvstore.storage.protocol import SnapshotHeader, StateStore
 
@@ -47,12 +49,19 @@ class StateHash:
             self._sha.update(msgspec.msgpack.encode(state.corrected))
         if state.site_epoch:
             self._sha.update(msgspec.msgpack.encode(state.site_epoch))
+        self._executed = sorted(state.sessions.executed.blocks.items())  # none before the rules of 0.7
         self._view = store.open_view(SnapshotHeader(shard.id, state.image(), shard.start, shard.end))
         self._records = iter(self._view)
 
     def step(self) -> None:
         """Hash the next few records. Raises DamagedRecord or SnapshotLost, after which only `close` may be called."""
         data = bytearray()
+        if self._executed:
+            while self._executed and len(data) < STEP_BYTES:
+                block_id, block = self._executed.pop()
+                data += msgspec.msgpack.encode((block_id, encode_block(block)))
+            self._sha.update(data)
+            return
         keys = 0
         for key, record in islice(self._records, STEP_KEYS):
             keys += 1

@@ -17,6 +17,7 @@ from kvstore.operations.codec import first_priority, first_traits
 from kvstore.replica import read_path
 from kvstore.replica.backlog import lane_of
 from kvstore.replica.direct_reads import refuse_damaged
+from kvstore.replica.key_memory import refuse_new_key
 from kvstore.replica.replica import Replica
 from kvstore.replica.requests import ReplyTo, refusal
 from kvstore.wire.stream import KEY_WRITES, LINEARIZABLE, Mutate, Read, Refused
@@ -26,6 +27,9 @@ def stage_write(host: HostDriver, replica: Replica, frame: Mutate, operations: l
     try:
         if not frame.session:
             _read_ahead(replica, operations)
+        elif frame.fingerprint and (refused := _refuse_new_key(replica, frame, operations)) is not None:
+            reply(refused)
+            return
         request = replica.stage_write(frame, operations, reply)
     except DamagedRecord as error:  # met before the write was queued, so even one without a session can be repeated
         reply(refuse_damaged(replica, frame.id, error))
@@ -33,6 +37,12 @@ def stage_write(host: HostDriver, replica: Replica, frame: Mutate, operations: l
     if request is not None:
         host.track(request)
         host.mark(replica)
+
+
+def _refuse_new_key(replica: Replica, frame: Mutate, operations: list[Mutation]) -> Refused | None:
+    if replica.state is None or not replica.is_leader:
+        return None
+    return refuse_new_key(frame, operations, replica.state, replica.environment)
 
 
 def _read_ahead(replica: Replica, operations: list[Mutation]) -> None:

@@ -40,6 +40,11 @@ SESSION_EXPIRED: Final = Failure(
     int(Code.SESSION_EXPIRED),
     "The shard no longer records whether this mutation was applied; this attempt changed nothing.",
 )
+RESULT_DROPPED: Final = Failure(
+    int(Code.SESSION_EXPIRED),
+    "A write with this Idempotency-Key was already executed, but its result is no longer kept.",
+    definite=False,
+)
 ISSUED_AHEAD: Final = Failure(
     int(Code.INVALID),
     "issued_at is too far ahead of the shard's timestamp; derive it from the stamp field of the latest response.",
@@ -82,6 +87,8 @@ class ExactlyOnce:
                 return [KEY_REUSED] * len(decoded.operations)
             if type(write) is OwnedWrite and not alias_checked and write.alias in sessions.table:
                 return self._apply_with_alias(decoded, sessions.table[write.alias])
+            if sessions.executed.size and self._has_lost_result(write):
+                return self._refuse_all(sessions.table.get(write.session) or Session(0), decoded, RESULT_DROPPED)
         session, added = sessions.enter(write.session, write.low, fingerprint)
         issued_at, limits = write.issued_at, sessions.limits
         age_ms = executor.stamp - issued_at
@@ -160,8 +167,13 @@ class ExactlyOnce:
         return known.result
 
     def _sessions_of(self, write: Write) -> list[Session]:
-        ids = (write.session, write.alias) if type(write) is OwnedWrite else (write.session,)
-        return [self._sessions.table[one] for one in ids if one in self._sessions.table]
+        return [self._sessions.table[one] for one in _ids_of(write) if one in self._sessions.table]
+
+    def _has_lost_result(self, write: Write) -> bool:
+        """Whether the write's request was executed, and a result of it was dropped early."""
+        if not isinstance(write, FingerprintedWrite) or not write.fingerprint:
+            return False
+        return any(one in self._sessions.executed for one in _ids_of(write))
 
     def _is_reused(self, write: Write) -> bool:
         """Whether a different request created the session. Its results must never be returned for this one."""
@@ -170,17 +182,27 @@ class ExactlyOnce:
         return any(one.fingerprint not in (b"", write.fingerprint) for one in self._sessions_of(write))
 
     def known_answers(self, write: Write, seqs: Sequence[int]) -> list[Result] | None:
-        """The stored results of these operations, if all have one.
+        """The stored results of these operations, if all have one or are known to have lost it.
 
         A result never changes, so it may be returned outside the log, even for keys that a split has since moved.
         """
         sessions = [] if self._is_reused(write) else self._sessions_of(write)
         known = {seq: one.answers[seq].result for one in sessions for seq in seqs if seq in one.answers}
-        return [known[seq] for seq in seqs] if known.keys() == set(seqs) else None
+        if known.keys() == set(seqs) or self._has_lost_result(write):
+            return [known.get(seq, RESULT_DROPPED) for seq in seqs]
+        return None
 
     def knows_any(self, write: Write, seqs: Sequence[int]) -> bool:
         """Whether any of these operations has a stored result."""
         return any(not one.answers.keys().isdisjoint(seqs) for one in self._sessions_of(write))
+
+    def knows_request(self, write: Write) -> bool:
+        """Whether the session of a write with a fingerprint was used before."""
+        return bool(self._sessions_of(write)) or self._has_lost_result(write)
+
+
+def _ids_of(write: Write) -> tuple[bytes, ...]:
+    return (write.session, write.alias) if type(write) is OwnedWrite else (write.session,)
 
 
 def _deleted_page(session: Session) -> RangeDeleted | None:

@@ -2,7 +2,8 @@
 
 A result is dropped when the client's `low` passes it, when it expires, or when the table is full. Eviction takes the
 oldest first and raises `floor`, so a retry of an evicted mutation is rejected rather than executed twice. Before that,
-large results give up their values, or three of them would evict every other caller's.
+large results give up their values, or three of them would evict every other caller's. A session with a fingerprint
+also leaves its hash in `executed`, since its retry may have a later issued_at.
 
 Invariant: every result ever stored is still present, if only as NOT_KEPT, or has seq < `low`, or has issued_at <=
            `horizon`. A session is dropped only when this stays true for all its results.
@@ -24,7 +25,8 @@ from kvstore.base.errors import Code
 from kvstore.base.limits import KIB
 from kvstore.operations import BatchDone, Failure, Mismatch, Result, TxnDone
 from kvstore.operations.etcd import NestedDone
-from kvstore.state.maintenance import TrimResults
+from kvstore.state.executed_keys import BLOCK_ID_BYTES, Block, ExecutedKeys, encode_block
+from kvstore.state.maintenance import RULES_0_5, RULES_0_7, TrimResults
 from kvstore.state.session import Answer, Session, encode_session, result_weight
 from kvstore.state.shard_meta import StateLimits
 from kvstore.storage.protocol import dismantled
@@ -46,6 +48,9 @@ NOT_KEPT = Failure(
 )
 _RETURNED_ONLY = (BatchDone, Mismatch, NestedDone, TxnDone)  # two-phase commit acts on its stored results
 
+type _Keyed = dict[bytes, int]
+"""The sessions with a fingerprint that have lost a result, and their `newest`."""
+
 
 class _Visit(msgspec.Struct, gc=False):
     """Undo record for one write's changes to a session."""
@@ -60,20 +65,22 @@ class _Visit(msgspec.Struct, gc=False):
 
 
 class ChangedSessions(Mapping[bytes, bytes | None]):
-    """The sessions to flush, as of the start of the flush; None means deleted.
+    """The sessions and blocks of executed keys to flush, as of the start of the flush; None means deleted.
 
     The writer thread encodes them lazily, in slices, since 200,000 results take 50 ms.
     """
 
     __slots__ = ("_sessions",)
 
-    def __init__(self, sessions: Mapping[bytes, Session | None]) -> None:
+    def __init__(self, sessions: Mapping[bytes, Session | Block | None]) -> None:
         """The sessions must no longer be modified."""
         self._sessions = sessions
 
     def __getitem__(self, session_id: bytes) -> bytes | None:
         session = self._sessions[session_id]
-        return None if session is None else encode_session(session)
+        if isinstance(session, Session):
+            return encode_session(session)
+        return None if session is None else encode_block(session)
 
     def __iter__(self) -> Iterator[bytes]:
         return iter(self._sessions)
@@ -99,6 +106,7 @@ class Sessions:
         "answer_bytes_over",
         "answers",
         "answers_over",
+        "executed",
         "floor",
         "limits",
         "table",
@@ -111,6 +119,7 @@ class Sessions:
         self.answers_over = answers_over  # extra allowance after a merge; shrinks with every entry
         self.answer_bytes_over = answer_bytes_over
         self.table: dict[bytes, Session] = {}
+        self.executed = ExecutedKeys(limits.window_ms)
         self.answers = 0  # in all sessions
         self.answer_bytes = 0  # sum of all weights
         self._filed: dict[int, dict[bytes, None]] = {}  # sessions by slice
@@ -125,8 +134,12 @@ class Sessions:
     # -- for the leader's choice of a TrimResults; replicas may differ in these
 
     @property
-    def memory_bytes(self) -> int:
+    def results_bytes(self) -> int:
         return SESSION_BYTES * len(self.table) + ANSWER_BYTES * self.answers + self.answer_bytes
+
+    @property
+    def memory_bytes(self) -> int:
+        return self.results_bytes + self.executed.size
 
     def oldest_end(self, sessions: int) -> int:
         """About the stamp before which that many sessions have their oldest result."""
@@ -149,6 +162,7 @@ class Sessions:
         )
         self._owner = object()  # shared sessions have no owner
         child.table = dict(self.table)
+        child.executed.absorb(self.executed)
         child.ages_from = self.ages_from
         child.answers = self.answers
         child.answer_bytes = self.answer_bytes
@@ -175,6 +189,7 @@ class Sessions:
             self.table.update(other.table)
         else:
             self._take_in(other.table)
+        self.executed.absorb(other.executed)
         self._large |= other._large
         other._owner = object()  # shared sessions have no owner
         self._unsaved = True
@@ -335,33 +350,42 @@ class Sessions:
 
     # -- after an entry
 
-    def end_entry(self, stamp: int, *, shrink: bool = False) -> None:
-        """Expire results, then evict any excess, or first `shrink` large ones. `roll_back` is not possible then."""
+    def end_entry(self, stamp: int, rules: int = 0) -> None:
+        """Expire results, then evict any excess, or first shrink large ones. `roll_back` is not possible then."""
         self._visits.clear()
         limits = self.limits
         expired = (stamp - limits.window_ms) // SLICE_MS
         if expired > self._expired_slice and stamp - limits.window_ms >= self.ages_from:
             self._expire(expired)
+        if self.executed.size and stamp - limits.window_ms >= self.ages_from:
+            self.executed.expire(stamp - limits.window_ms)
         if self._trim is not None:
-            self._trim_now(self._trim)
+            self._remember(self._trim_now(self._trim), rules)
         if self.answers_over or self.answer_bytes_over:
             self.answers_over = _drawn_in(self.answers_over, limits.answers_max)
             self.answer_bytes_over = _drawn_in(self.answer_bytes_over, limits.answer_bytes_max)
-        if shrink and self.answer_bytes > limits.answer_bytes_max + self.answer_bytes_over:
+        if self.answer_bytes > limits.answer_bytes_max + self.answer_bytes_over and rules >= RULES_0_5:
             self._shrink()
         if self._exceeds(limits.answers_max + self.answers_over, limits.answer_bytes_max + self.answer_bytes_over):
-            self._evict()
+            self._remember(self._evict(), rules)
         assert self.answers >= 0
         assert self.answer_bytes >= 0
 
-    def _expire(self, expired: int) -> None:
+    def _remember(self, keyed: _Keyed, rules: int) -> None:
+        if rules >= RULES_0_7:
+            self.executed.add(keyed.items())
+
+    def _expire(self, expired: int) -> _Keyed:
         """Drop results issued in slices below `expired`, and the sessions left empty."""
         bound = expired * SLICE_MS
+        keyed: _Keyed = {}
         first, self._expired_slice = self._expired_slice, expired
         is_short = first >= 0 and expired - first <= len(self._filed)
         for at in range(first, expired) if is_short else [at for at in self._filed if at < expired]:
             for session_id in self._filed.pop(at, ()):
                 session = self.table[session_id]
+                if session.fingerprint and session.oldest_issued() < bound:
+                    keyed[session_id] = session.newest
                 if session.newest < bound:
                     self._forget(session_id, session)
                     continue
@@ -369,15 +393,16 @@ class Sessions:
                 while (item := session.oldest())[0] < bound:
                     self._drop(session_id, session, item[1])
                 self._file(session_id, session, item[0] // SLICE_MS)
+        return keyed
 
-    def _trim_now(self, step: TrimResults) -> None:
+    def _trim_now(self, step: TrimResults) -> _Keyed:
         self._trim, expired = None, step.before // SLICE_MS
         self.floor = max(self.floor, expired * SLICE_MS - 1)
-        if expired > self._expired_slice:
-            self._expire(expired)
+        keyed = self._expire(expired) if expired > self._expired_slice else {}
         for one in self._large_results():
             if one[0] < step.large_before:
                 self._replace_large(*one)
+        return keyed
 
     def _shrink(self) -> None:
         """Replace the oldest large results by NOT_KEPT, while they take more than half of the table."""
@@ -403,11 +428,12 @@ class Sessions:
         session.answers[seq], session.weights[seq] = Answer(issued_at, NOT_KEPT), 0
         self.answer_bytes -= weight
 
-    def _evict(self) -> None:
+    def _evict(self) -> _Keyed:
         """Evict the oldest results to make headroom, and raise the floor to the last one evicted."""
         answers_keep = _kept(self.limits.answers_max, self.answers_over)
         bytes_keep = _kept(self.limits.answer_bytes_max, self.answer_bytes_over)
         heap: list[tuple[int, bytes, int]] = []  # the oldest item of each visited session
+        keyed: _Keyed = {}
         at = min(self._filed)
         while self._exceeds(answers_keep, bytes_keep):
             while self._filed and (not heap or at <= heap[0][0] // SLICE_MS):
@@ -418,6 +444,8 @@ class Sessions:
             issued_at, session_id, seq = heappop(heap)
             session = self.table[session_id]
             self.floor = max(self.floor, issued_at)
+            if session.fingerprint:
+                keyed[session_id] = session.newest
             if len(session.answers) <= 1 and session.newest <= self.floor:
                 self._forget(session_id, session)  # it would be empty, so skip the copy-on-write
                 continue
@@ -430,6 +458,7 @@ class Sessions:
             if session.slice != at:  # copying thousands of unchanged sessions would dominate the cost
                 session = self._own(session_id, session)
             self._file(session_id, session, at)
+        return keyed
 
     def _exceeds(self, answers_max: int, answer_bytes_max: int) -> bool:
         return self.answers + len(self.table) > answers_max or self.answer_bytes > answer_bytes_max
@@ -470,11 +499,14 @@ class Sessions:
             changes.update(self.table)
             self._unsaved = False
         self._owner = object()  # give up ownership of all sessions
-        return ChangedSessions(changes)
+        return ChangedSessions({**changes, **blocks} if (blocks := self.executed.take_changes()) else changes)
 
     def load(self, records: Mapping[bytes, bytes]) -> Iterator[None]:
         """Load stored sessions into a new table in steps, over one or more calls. Raises DamagedRecord."""
         for session_id, record in records.items():
+            if len(session_id) == BLOCK_ID_BYTES:
+                self.executed.load(session_id, record)
+                continue
             assert session_id not in self.table
             session = self.table[session_id] = Session(0, self._owner)
             yield from session.load(record)

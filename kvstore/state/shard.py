@@ -48,7 +48,6 @@ from kvstore.state.locks import LastPart
 from kvstore.state.maintenance import (
     NEVER_CORRECTED,
     RULES_0_4,
-    RULES_0_5,
     RULES_0_7,
     Compact,
     Configure,
@@ -345,7 +344,7 @@ class ShardState:
         executor.end_entry()
         self.stamp, self._pins_paused = stamp, False
         self._advance(index, term)  # before the irreversible step, so that data and index always agree
-        self._sessions.end_entry(stamp, shrink=executor.rules >= RULES_0_5)
+        self._sessions.end_entry(stamp, executor.rules)
         if executor.corrected is not corrected:
             self._skip_to(executor.corrected.stamp)
         if recorder.observer is not None:
@@ -565,7 +564,7 @@ class ShardState:
         source._taken_in_by = self
         self.stamp = max(self.stamp, source.stamp)
         self._sessions.absorb(source._sessions)
-        self._sessions.end_entry(self.stamp, shrink=self.rules >= RULES_0_5)
+        self._sessions.end_entry(self.stamp, self.rules)
         self.absorbed = joined(self.absorbed, source.absorbed, Absorbed(whole.version, source.group))
         self._follow(whole)
         self.observer = self.observer or source.observer
@@ -582,7 +581,7 @@ class ShardState:
         if self._pins_paused:
             self._recorder.postpone_pins(self.stamp, max(0, stamp - self.stamp))
         self.stamp, self._pins_paused = max(self.stamp, stamp), False
-        self._sessions.end_entry(self.stamp, shrink=self.rules >= RULES_0_5)
+        self._sessions.end_entry(self.stamp, self.rules)
         return True
 
     def _follow(self, descriptor: ShardDescriptor) -> None:
@@ -650,6 +649,9 @@ class ShardState:
 
     def knows_any(self, write: Write, seqs: Sequence[int]) -> bool:
         return self._once.knows_any(write, seqs)
+
+    def knows_request(self, write: Write) -> bool:
+        return self._once.knows_request(write)
 
     def get(self, key: bytes) -> Found | None:
         """Read a user key. The caller must call `check_keys` in the same synchronous step."""

@@ -171,6 +171,7 @@ def test_a_pool_that_stays_full(pool, used, shed, warns):
         ("connections_refused", 1, [("connections_refused", WARNING)]),
         ("audit_diverted", 1, [("audit_diverted", WARNING)]),
         ("result_trims", 1, [("result_trims", REMARK)]),
+        ("idempotency_refusals", 1, [("idempotency_refusals", WARNING)]),
         ("sessions_expired", 1, [("sessions_expired", WARNING)]),
         ("tls_handshakes_failed", 1, [("handshakes_failed", REMARK)]),
         ("auth_failures", 1, [("auth_failures", REMARK)]),

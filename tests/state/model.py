@@ -41,6 +41,7 @@ class Frame:
     issued_at: int
     version: int
     operations: list[Mutation]
+    is_keyed: bool = False  # has a fingerprint; the same for all frames of a session
 
 
 @dataclass
@@ -59,6 +60,9 @@ class Model:
     answers: dict[tuple[bytes, int], tuple[int, Result]] = field(default_factory=dict)
     lows: dict[bytes, int] = field(default_factory=dict)
     newest: dict[bytes, int] = field(default_factory=dict)  # has a key for each known session
+    is_activated: bool = False
+    keyed: set[bytes] = field(default_factory=set)
+    executed: set[tuple[bytes, int]] = field(default_factory=set)  # (keyed session that lost a result early, its time)
     over: tuple[int, int] = (0, 0)  # how far a merge has raised the limits: (results plus sessions, bytes)
     _spent: int = 0
 
@@ -69,6 +73,8 @@ class Model:
         self._spent = 0
         results = []
         for frame in frames:
+            if frame.is_keyed:
+                self.keyed.add(frame.session)
             if frame.session in self.newest:
                 self._raise_low(frame.session, frame.low)
             results.append([self._one(frame, operation) for operation in frame.operations])
@@ -106,6 +112,8 @@ class Model:
                 return refused(Code.OVERLOADED, definite=False)
             self._spent += weight(answer)
             return answer
+        if any(session == frame.session for session, _ in self.executed):
+            return refused(Code.SESSION_EXPIRED, definite=False)
         if frame.session:
             low = self.lows.get(frame.session, frame.low)
             if frame.issued_at <= max(self.floor, self.stamp - self.limits.window_ms) or operation.seq < low:
@@ -131,6 +139,9 @@ class Model:
         for session, newest in list(self.newest.items()):
             if newest < bound:
                 del self.newest[session], self.lows[session]
+        tenth = self.limits.window_ms // 10
+        bound = (self.stamp - self.limits.window_ms) // tenth * tenth
+        self.executed = {one for one in self.executed if one[1] >= bound}
 
     def _evict(self) -> None:
         answers_max, bytes_max = self.limits.answers_max, self.limits.answer_bytes_max
@@ -145,6 +156,8 @@ class Model:
             items += [(self.newest[session], session, -(1 << 64), True) for session in self._empty()]
             issued_at, session, seq, empty = min(items)
             self.floor = max(self.floor, issued_at)
+            if session in self.keyed and self.is_activated:
+                self.executed.add((session, self.newest[session]))
             if not empty:
                 del self.answers[session, seq]
             if session in self._empty() and self.newest[session] <= self.floor:
@@ -193,10 +206,12 @@ class Model:
         return self._delete_range(operation)
 
     def _restore(self, operation: Restore) -> Result:
+        is_changed = False
         for item in operation.records:
             if item.key not in self.data or self.data[item.key].mod_revision < item.mod_revision:
+                is_changed = True
                 self.data[item.key] = Found(item.value, item.mod_revision, item.create_revision, item.version)
-        self.revision = max(self.revision, operation.revision)
+        self.revision = max(self.revision + (is_changed and self.is_activated), operation.revision)
         return Restored(self.revision, self.end)
 
     def _change(self, key: bytes, value: bytes | None, revision: int) -> int:

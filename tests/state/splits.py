@@ -1,11 +1,26 @@
 """A shard that splits, beside a model of its keys."""
 
+import copy
 import random
 from dataclasses import dataclass
 from itertools import count
 
+from msgspec.structs import astuple
+
 from kvstore.operations import Failure, Found
-from kvstore.state.command import DecodedWrite, Split, decode_payload, encode_payload
+from kvstore.state.command import (
+    DecodedWrite,
+    FingerprintedWrite,
+    Maintain,
+    Split,
+    Write,
+    decode_payload,
+    encode_payload,
+)
+from kvstore.state.exactly_once import RESULT_DROPPED
+from kvstore.state.executed_keys import BLOCK_ID_BYTES
+from kvstore.state.history import Settings
+from kvstore.state.maintenance import RULES_NEWEST, Activate
 from kvstore.state.shard import ShardState
 from kvstore.state.shard_meta import StateLimits
 from kvstore.storage.protocol import Record
@@ -44,11 +59,16 @@ class Ground:
 
     def __init__(self, rng: random.Random) -> None:
         self.rng = rng
+        self.keyed_rng = copy.copy(rng)
         self.machine = Machine(LIMITS, shard=descriptor(b"k05", b"k55"))
         self.store = self.machine.store
-        self.pairs = [Pair(self.machine.state, Model(LIMITS, b"k05", b"k55", STAMP), [])]
+        self.pairs = [Pair(self.machine.state, Model(LIMITS, b"k05", b"k55", STAMP, is_activated=True), [])]
         self.stamp = STAMP
         self.children = count(101)
+        self.lost_results = 0  # retries of keyed requests that were answered from the executed keys
+        activate = encode_payload(STAMP, [Maintain.of(1, [Activate(Settings(1, 0, 0), RULES_NEWEST)])])
+        self.machine.entry_of(activate)
+        self.pairs[0].log.append(activate)
 
     def entry(self, pair: Pair) -> None:
         rng = self.rng
@@ -61,18 +81,19 @@ class Ground:
             version = pair.model.version - (rng.random() < 0.1)
             issued_at = self.stamp - rng.choice((-3_000, 0, 0, 700, 30_000, 61_000))
             frames.append(Frame(session, max(0, base - rng.randrange(12)), issued_at, version, operations))
+        rng = self.keyed_rng
+        for _ in range(rng.randrange(10)):
+            session, operation = b"request-%08d" % rng.randrange(100), random_mutation(rng, rng.choice((1, 1, 1, 2)))
+            frames.append(Frame(session, 1, self.stamp, pair.model.version, [operation], is_keyed=True))
         expected = pair.model.entry(self.stamp, frames)
-        writes = [
-            write(*one.operations, session=one.session, low=one.low, issued_at=one.issued_at, version=one.version)
-            for one in frames
-        ]
-        data = encode_payload(self.stamp, writes)
+        data = encode_payload(self.stamp, list(map(_command, frames)))
         pair.log.append(data)
         payload = decode_payload(data)
         results = pair.state.apply_entry(
             pair.state.applied_index + 1, 1, payload.stamp, [DecodedWrite.decode(one) for one in payload.writes]
         )
         assert [list(map(plain, one)) for one in results] == expected
+        self.lost_results += results.count([RESULT_DROPPED])
 
     def split(self, pair: Pair) -> None:
         key = self.rng.choice(KEYS)
@@ -89,7 +110,7 @@ class Ground:
         right = Model(
             LIMITS, key, model.end, model.stamp, model.version + 1, model.revision, model.floor,
             answers=dict(model.answers), lows=dict(model.lows), newest=dict(model.newest),
-            over=model.over,
+            is_activated=True, keyed=set(model.keyed), executed=set(model.executed), over=model.over,
         )  # fmt: skip
         right.data = {key: model.data.pop(key) for key in [one for one in model.data if one >= right.start]}
         model.end, model.version = key, model.version + 1
@@ -115,15 +136,26 @@ class Ground:
             assert state.descriptor.version == model.version
             assert (state.session_count, state.answer_count) == (len(model.newest), len(model.answers))
             assert state.answer_bytes == model.weight()
+            executed = {session for session, _ in model.executed}
+            assert {one for one in model.keyed if one in state.sessions.executed} == executed
         assert bound == PREFIX + b"k55"
         assert {key[4:]: _found(record) for key, record in self.store.records.items()} == whole
 
     def check_sessions(self) -> None:
         """Check that, after a flush, each shard has stored exactly the model's results."""
         for pair in self.pairs:
-            stored = {key: decode_session(data) for key, data in self.store.sessions(pair.state.group).items()}
+            records = self.store.sessions(pair.state.group)
+            stored = {key: decode_session(data) for key, data in records.items() if len(key) != BLOCK_ID_BYTES}
+            assert records.keys() - stored.keys() == pair.state.sessions.executed.blocks.keys()
             assert remembered(stored) == pair.model.answers
             assert {key: one.low for key, one in stored.items()} == pair.model.lows
+
+
+def _command(frame: Frame) -> Write:
+    command = write(
+        *frame.operations, session=frame.session, low=frame.low, issued_at=frame.issued_at, version=frame.version
+    )
+    return FingerprintedWrite(*astuple(command), b"request") if frame.is_keyed else command
 
 
 def _found(record: Record) -> Found:

@@ -206,6 +206,8 @@ class MergeGround(Ground):
         one.version = max(one.version, other.version) + 1
         one.end = other.end
         one.data |= other.data
+        one.keyed |= other.keyed
+        one.executed |= other.executed
         for session, newest in other.newest.items():
             one.newest[session] = max(newest, one.newest.get(session, 0))
             one.lows[session] = max(other.lows[session], one.lows.get(session, 0))
@@ -242,6 +244,7 @@ class MergeGround(Ground):
         state.apply_entry(*_next(state), self.stamp, [_decoded(frame)])
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("seed", range(12))
 def test_against_model(seed: int) -> None:
     rng = random.Random(seed)
@@ -263,6 +266,7 @@ def test_against_model(seed: int) -> None:
             ground.entry(pair)
         ground.check()
     assert merges > 3
+    assert ground.lost_results
     assert GROUP in {pair.state.group for pair in ground.pairs}, "the leftmost takes in, and is never taken in"
     ground.flush()
     ground.check_sessions()

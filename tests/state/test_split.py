@@ -132,6 +132,7 @@ def test_legal_cuts_part_no_group() -> None:
 # -- against the model
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("seed", range(12))
 def test_against_model(seed: int) -> None:
     rng = random.Random(seed)

@@ -38,7 +38,7 @@ from kvstore.base.limits import (
 )
 from kvstore.base.memory import Memory
 from kvstore.base.pool import BULK, RENEWAL, SMALL, Pool
-from kvstore.operations import Delete, Failure, Mutation, ReadOperation, Result, encode, traits
+from kvstore.operations import Failure, Mutation, ReadOperation, Result, encode, traits
 from kvstore.operations.etcd import ANY_STALENESS, Range, Ranged
 from kvstore.router.attempts import error_of, error_of_failure
 from kvstore.service.delete_audit import is_audited
@@ -56,7 +56,6 @@ RETRY_SECONDS = 0.02
 
 assert BATCH_COST_MAX <= FRAME_OPERATIONS_MAX  # every operation costs at least 1
 
-_SESSION_REQUEST = Delete(0, b"etcd")  # never executed: it gives all calls of a session the same fingerprint
 _SINGLE_KEYS = object()  # marks the batches that need no task on the leader
 _CAUSED_BY_ONE = frozenset({errors.Forbidden, errors.TooLarge, errors.Invalid, errors.DiskFull, errors.OnlyCopyDamaged})
 _TEMPORARY = frozenset({Overloaded, errors.Locked, Unavailable, errors.StaleRoute, errors.SessionExpired})
@@ -257,7 +256,7 @@ class Batcher:
                 timeout_ms=call.timeout_ms,
                 session=batch.session,
                 low=low,
-                request=_SESSION_REQUEST,
+                keyed=False,
             )
         except Exception as error:
             self._spawn(batch, partial(_raise, error))
@@ -338,7 +337,7 @@ class Batcher:
         session, low = self._take_session(operations)
         try:
             return await call.service.execute(
-                call.keyspace, operations, timeout_ms=timeout_ms, session=session, low=low, request=_SESSION_REQUEST
+                call.keyspace, operations, timeout_ms=timeout_ms, session=session, low=low, keyed=False
             )
         finally:
             self._sessions.append(session)

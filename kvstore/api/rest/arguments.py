@@ -52,6 +52,7 @@ class Session(NamedTuple):
     seq: int
     low: int
     issued_at: int  # ms; 0 = not provided
+    keyed: bool = True  # False: the node chose the id, for its own retries
 
 
 NO_SESSION = Session(b"", 0, 0, 0)
@@ -189,8 +190,8 @@ def _issued_at(text: str, corrections: Corrections) -> int:
 def session_of(request: HasHeaders, keyspace: str, corrections: Corrections) -> Session:
     """Derive a single-mutation session from Idempotency-Key. Every node derives the same one.
 
-    `issued_at` is Kv-Issued-At, or 0 for the shard's current time. Once the stored result is evicted, a retry with that
-    header fails with SESSION_EXPIRED, and a retry without it is applied again.
+    `issued_at` is Kv-Issued-At, or 0 for the shard's current time. After the window, a retry with that header fails
+    with SESSION_EXPIRED, and a retry without it is applied again.
     """
     header = request.headers.get(IDEMPOTENCY_HEADER)
     if header is None:

@@ -53,6 +53,7 @@ class RestCall:
             session=session.id,
             low=session.low,
             issued_at=session.issued_at,
+            keyed=session.keyed,
         )
         return single(results)
 

@@ -154,7 +154,7 @@ def _lease_of(request: web.Request) -> int:
 def _retryable_session(request: web.Request, service: DataService) -> Session:
     """Distinct from the sessions of other writes."""
     session = session_of(request, f"{_keyspace_of(request)}/leases", service.time_corrections)
-    return session if session.id else Session(secrets.token_bytes(SESSION_BYTES), seq=1, low=1, issued_at=0)
+    return session if session.id else Session(secrets.token_bytes(SESSION_BYTES), 1, 1, 0, keyed=False)
 
 
 def _page_in(query: Mapping[str, bytes]) -> tuple[int, bytes]:

@@ -69,9 +69,15 @@ class RunStore:
 
     async def _execute(self, txn: Txn) -> TxnDone:
         session = secrets.token_bytes(SESSION_BYTES)  # lets the router resend it after a change of leader
-        done = single(
-            await self._service.execute(self._keyspace, [txn], timeout_ms=self._left_ms(), session=session, low=1)
-        )
+        return await self._commit(txn, session)
+
+    async def _commit(self, txn: Txn, session: bytes, request: Txn | None = None) -> TxnDone:
+        """With `request`, the session is that of an idempotency key."""
+        results = await self._service.execute(
+            self._keyspace, [txn], timeout_ms=self._left_ms(), session=session, low=1, request=request,
+            keyed=request is not None,
+        )  # fmt: skip
+        done = single(results)
         assert isinstance(done, TxnDone), f"a transaction returned {type(done).__name__}"
         return done
 
