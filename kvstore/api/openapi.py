@@ -277,7 +277,10 @@ def _workflow_parameters() -> Json:
             "name": "Idempotency-Key",
             "in": "header",
             "schema": {**text, "maxLength": IDEMPOTENCY_KEY_CHARS_MAX},
-            "description": "Determines the id of the new run or signal, if the body has none.",
+            "description": (
+                "Retries with the same key are applied once. It also determines the id of the new run or signal, if "
+                "the body has none."
+            ),
         },
     }
 
@@ -294,7 +297,7 @@ def _header_parameters(limits: Limits) -> Json:
             "schema": {"type": "string", "minLength": 1, "maxLength": IDEMPOTENCY_KEY_CHARS_MAX},
             "description": (
                 f"Unique per write. Retries with the same key within {limits.session_window_ms // 60_000} minutes "
-                "are applied once and return the original result."
+                "are applied once. They return the original result, or SESSION_EXPIRED if that is no longer kept."
             ),
         },
         "issuedAt": {
@@ -303,7 +306,7 @@ def _header_parameters(limits: Limits) -> Json:
             "schema": {"type": "integer", "minimum": 1, "maximum": _REVISION_MAX},
             "description": (
                 "With Idempotency-Key: the time of the first attempt in Unix milliseconds, unchanged on retries. A "
-                "late retry then fails with SESSION_EXPIRED instead of being applied again."
+                "retry after the key's period then fails with SESSION_EXPIRED instead of being applied again."
             ),
         },
     }

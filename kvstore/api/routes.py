@@ -299,7 +299,7 @@ _WORKFLOWS = (
           _ok("RunSignalled"), _WRITE, "keyspace runId runKey timeout", body=_document("SignalRun")),
     Route("POST /v1/workflows/{keyspace}/{id}/cancel", Need.GRANT, lambda api: api.workflows.cancel, "cancelRun",
           "Request cancellation.",
-          _ok("RunCancelled"), _WRITE, "keyspace runId timeout"),
+          _ok("RunCancelled"), _WRITE, "keyspace runId runKey timeout"),
     Route("POST /v1/workflows/{keyspace}/{id}/retry", Need.GRANT, lambda api: api.workflows.retry, "retryRun",
           "Continue a failed or paused run.",
           _ok("RunRetried"), _WRITE, "keyspace runId retryForce timeout"),

@@ -7,15 +7,14 @@ from aiohttp import web
 from kvstore.api.http.body import BodyReader, decode_document
 from kvstore.api.http.identity import caller_of
 from kvstore.api.rest.arguments import (
-    IDEMPOTENCY_HEADER,
     decode_name,
     query_of,
     segment_of,
     timeout_of,
 )
 from kvstore.api.rest.conditions import refuse_conditions
+from kvstore.api.rest.keyed_runs import KeyedRunStore
 from kvstore.api.rest.ranges import RangeEndpoint
-from kvstore.api.rest.run_store import RunStore
 from kvstore.base.clock import SystemClock
 from kvstore.base.errors import Invalid
 from kvstore.base.limits import MIB, STAMP_AHEAD_MS_MAX, Limits
@@ -43,14 +42,14 @@ class RunRequests:
 
     def _begin(
         self, request: web.Request, access: Access, *parameters: str, **repeated: list[bytes]
-    ) -> tuple[RunStore, dict[str, bytes]]:
+    ) -> tuple[KeyedRunStore, dict[str, bytes]]:
         keyspace = decode_name(segment_of(request, 3), "keyspace")
         query = query_of(request, frozenset({*parameters, "timeout_ms"}), repeated)
         if access == "write":
             refuse_conditions(request)
         service = self._service.acting_for(caller_of(request))
         service.check_range(keyspace, access, ROOT, prefix_end(ROOT))
-        return RunStore(service, self._ranges, keyspace, timeout_of(request, query, self._limits)), query
+        return KeyedRunStore(service, self._ranges, keyspace, timeout_of(request, query, self._limits)), query
 
     async def _body[T](self, request: web.Request, kind: type[T]) -> T:
         data = await self._bodies.read(request, BODY_BYTES_MAX, "body")
@@ -58,11 +57,6 @@ class RunRequests:
             data, request.content_type, "body", json=kind, packed=kind, float_hook=json_numbers.parse
         )
         return cast(T, body)
-
-
-def refuse_idempotency_key(request: web.Request, remedy: str) -> None:
-    if IDEMPOTENCY_HEADER in request.headers:
-        raise Invalid(f"this request does not support {IDEMPOTENCY_HEADER}; after an unknown outcome, {remedy}")
 
 
 def text_of(data: bytes, what: str) -> str:

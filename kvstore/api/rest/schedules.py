@@ -10,7 +10,7 @@ from aiohttp import web
 from kvstore.api.http.encoding import document
 from kvstore.api.rest.arguments import decode_percent, integer_in, segment_of
 from kvstore.api.rest.run_documents import PutSchedule
-from kvstore.api.rest.run_requests import PAGE_DEFAULT, RunRequests, refuse_idempotency_key, text_of
+from kvstore.api.rest.run_requests import PAGE_DEFAULT, RunRequests, text_of
 from kvstore.api.rest.run_store import RunStore
 from kvstore.runs import schedule_control
 from kvstore.runs.limits import LIST_SCHEDULES_MAX
@@ -53,9 +53,7 @@ class ScheduleEndpoint(RunRequests):
         return document(request, to_json(info))
 
     def _begin_write(self, request: web.Request) -> RunStore:
-        store, _ = self._begin(request, "write")
-        refuse_idempotency_key(request, "repeat it")
-        return store
+        return self._begin(request, "write")[0]
 
 
 def _name(request: web.Request) -> str:

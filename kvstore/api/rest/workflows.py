@@ -4,7 +4,9 @@ Invariant: runs are read and written as the caller, so these routes allow nothin
 """
 
 import secrets
+from functools import partial
 
+import msgspec
 from aiohttp import web
 from msgspec import UNSET
 from msgspec.structs import replace
@@ -19,7 +21,7 @@ from kvstore.api.rest.arguments import (
     session_of,
 )
 from kvstore.api.rest.run_documents import ForkRun, SignalRun, StartRun, detail_document, published_document
-from kvstore.api.rest.run_requests import PAGE_DEFAULT, RunRequests, refuse_idempotency_key, text_of
+from kvstore.api.rest.run_requests import PAGE_DEFAULT, RunRequests, text_of
 from kvstore.base.errors import Invalid
 from kvstore.base.time_corrections import UNCORRECTED
 from kvstore.runs import control, fork, queries, traces
@@ -52,7 +54,8 @@ class WorkflowEndpoint(RunRequests):
         store, _ = self._begin(request, "write")
         default_id, body = _default_id(request), await self._body(request, StartRun)
         run = self._new_run(request, body.id or default_id, body)
-        created = await control.start(store, run, body.payload())
+        start = partial(control.start, store, run, body.payload())
+        created = await store.once(_session(request, "start", run.id, run.name), run.id, start, repeated=False)
         return document(request, {"id": run.id, "created": created}, status=201 if created else 200)
 
     async def signal(self, request: web.Request) -> web.Response:
@@ -63,21 +66,22 @@ class WorkflowEndpoint(RunRequests):
             if (body.start.id or run_id) != run_id:
                 raise Invalid("the id in start differs from the one in the path: omit it")
             start = self._new_run(request, run_id, body.start), body.start.payload()
-        created = await control.signal(
-            store, run_id, body.name, body.payload(), signal_id=signal_id, now=self._now(), start=start
+        send = partial(
+            control.signal, store, run_id, body.name, body.payload(), signal_id=signal_id, now=self._now(), start=start
         )
+        created = await store.once(_session(request, "signal", run_id, signal_id), run_id, send, repeated=False)
         return document(request, {"id": run_id, "signal_id": signal_id, "created": created})
 
     async def cancel(self, request: web.Request) -> web.Response:
         store, _ = self._begin(request, "write")
         await self._bodies.require_empty(request)
         run_id = _run_id(request)
-        requested = await control.cancel(store, run_id, now=self._now())
+        cancel = partial(control.cancel, store, run_id, now=self._now())
+        requested = await store.once(_session(request, "cancel", run_id), run_id, cancel, repeated=True)
         return document(request, {"id": run_id, "cancel_requested": requested})
 
     async def retry(self, request: web.Request) -> web.Response:
         store, query = self._begin(request, "write", "force")
-        refuse_idempotency_key(request, "read the run")
         await self._bodies.require_empty(request)
         run_id = _run_id(request)
         with store.several_writes():
@@ -89,12 +93,12 @@ class WorkflowEndpoint(RunRequests):
         source, body = _run_id(request), await self._body(request, ForkRun)
         run_id = body.id or fork.default_id(source, _default_id(request))
         chosen = fork.Fork(source, body.from_step, run_id, None if body.version is UNSET else body.version, body.force)
-        created = await fork.start(store, chosen, nonce=secrets.token_hex(8), now=self._now(), trace=_trace(request))
+        start = partial(fork.start, store, chosen, nonce=secrets.token_hex(8), now=self._now(), trace=_trace(request))
+        created = await store.once(_session(request, "fork", source, run_id), source, start, repeated=False)
         return document(request, {"id": run_id, "created": created}, status=201 if created else 200)
 
     async def delete(self, request: web.Request) -> web.Response:
         store, query = self._begin(request, "write", "force")
-        refuse_idempotency_key(request, "read the run")
         await self._bodies.require_empty(request)
         run_id = _run_id(request)
         with store.several_writes():
@@ -114,6 +118,12 @@ def _trace(request: web.Request) -> str:
 def _default_id(request: web.Request) -> str:
     """The id of a new run or signal. With an Idempotency-Key, every node derives the same one for a caller."""
     return session_of(request, f"workflows/{caller_of(request).name}", UNCORRECTED).id.hex() or secrets.token_hex(16)
+
+
+def _session(request: web.Request, *subject: str) -> bytes:
+    """Empty without an Idempotency-Key. One key may serve several runs and kinds of request."""
+    scope = msgspec.json.encode([caller_of(request).name, *subject]).decode()
+    return session_of(request, f"runs/{scope}", UNCORRECTED).id
 
 
 def _run_id(request: web.Request) -> str:
