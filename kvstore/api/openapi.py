@@ -135,7 +135,7 @@ def _query_parameters(limits: Limits) -> Json:
         "all": _query("all", {"type": "boolean", "default": False}, "Delete every key in the keyspace."),
         "scanLimit": _query("limit", {**_POSITIVE, "maximum": limits.scan_keys_max}, "Maximum keys per page."),
         "deleteLimit": _query(
-            "limit", {**_POSITIVE, "maximum": limits.delete_range_keys_max}, "Maximum keys to delete in this request."
+            "limit", {**_POSITIVE, "maximum": limits.delete_range_keys_max}, "Delete only one page of this many keys."
         ),
     }
 
@@ -200,6 +200,7 @@ def _data_parameters(limits: Limits) -> Json:
         "newTtl": {**_query("ttl", TTL, "Seconds from now until the key expires."), "required": True},
         "incrTtl": _query("ttl", TTL, "Seconds until the key expires, if this request creates it."),
         "lease": _query("lease", revision, "Delete the key when this lease ends. Without it, the key is detached."),
+        "keepTtl": _query("keep_ttl", flag, "Keep the key's TTL or lease. It cannot be combined with ttl or lease."),
         "leaseTtl": {**_query("ttl", TTL, "Seconds that the lease lasts without a renewal."), "required": True},
         "leaseKeys": _query("keys", flag, "Include a page of the attached keys."),
         "leaseLimit": _query("limit", {**_POSITIVE, "maximum": LEASE_PAGE_MAX}, "Maximum leases or keys per page."),

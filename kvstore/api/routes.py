@@ -180,7 +180,7 @@ _DATA = (
     Route("PUT /v1/kv/{keyspace}/{key}", Need.GRANT, lambda api: api.keys.put, "put",
           "Set a key; the body is the value, up to {limits.value_bytes_max} bytes (or an etcd keyspace's limit).",
           _ok("PutDone", "The write is durable on a majority of replicas.", "ETag"), _WRITE,
-          f"{_KEY_WRITE} ttl lease", body=VALUE),
+          f"{_KEY_WRITE} ttl lease keepTtl", body=VALUE),
     Route("DELETE /v1/kv/{keyspace}/{key}", Need.GRANT, lambda api: api.keys.delete, "delete",
           "Delete a key. Deleting a missing key succeeds and changes nothing.",
           _ok("DeleteDone"), _WRITE, _KEY_WRITE),
@@ -190,7 +190,7 @@ _DATA = (
           "keyspace prefix start end scanLimit cursor reverse consistency staleness keysOnly count snapshot at "
           "delimiter consistent timeout"),
     Route("DELETE /v1/kv/{keyspace}", Need.GRANT, lambda api: api.ranges.delete, "deleteRange",
-          "Delete one page of a range or prefix. Repeat with the cursor to continue.",
+          "Delete a range or prefix. With `limit`, delete one page, and repeat with the cursor to continue.",
           _ok("RangeDeleted"), _WRITE, f"keyspace prefix start end all deleteLimit cursor timeout {_ONCE}"),
     Route("POST /v1/batch/{keyspace}", Need.GRANT, lambda api: api.txn.batch, "batch",
           "Run several operations atomically.",
