@@ -183,7 +183,7 @@ class LimitedClient:
         return [1] * len(pairs)
 
 
-@pytest.mark.parametrize("period", [20, 200])
+@pytest.mark.parametrize("period", [20, 50])
 @pytest.mark.parametrize("batches", [6, 5])
 async def test_an_import_waits_for_as_long_as_any_frame_makes_progress(monkeypatch, period, batches):
     client = LimitedClient(period, batches)
@@ -202,19 +202,13 @@ async def test_an_import_waits_for_as_long_as_any_frame_makes_progress(monkeypat
     assert client.now < batches * period + period + 2 * bulk.PATIENCE_SECONDS
 
 
-def test_an_import_keeps_a_second_of_the_rate_limit_in_flight(ctl, monkeypatch):
-    sizes, put_fitting = [], bulk._put_fitting
-
-    async def noting(client, pairs, *rest):
-        sizes.append(len(pairs))
-        return await put_fitting(client, pairs, *rest)
-
-    monkeypatch.setattr(bulk, "_put_fitting", noting)
+@pytest.mark.slow
+def test_an_import_waits_for_a_rate_limit_beyond_its_timeout(ctl, monkeypatch):
+    monkeypatch.setattr(bulk, "PATIENCE_SECONDS", 0)
     ctl("keyspaces", "create", "limited")
-    ctl("keyspaces", "set", "limited", "--rate-limit", "800")
-    content = b"".join(encode_line(b"k%d" % number, b"") for number in range(250))
-    assert ctl.json("import", "-", "--keyspace", "limited", stdin=content)["imported"] == 250
-    assert sizes == [100, 100, 50]
+    ctl("keyspaces", "set", "limited", "--rate-limit", "500")
+    content = b"".join(encode_line(b"k%d" % number, b"", number % 2 * 900_000) for number in range(4_000))
+    assert ctl.json("import", "-", "--keyspace", "limited", "--timeout", "5", stdin=content)["imported"] == 4_000
 
 
 class QuietPipe(io.BytesIO):
@@ -319,7 +313,8 @@ class ReorderingClient:
 
 
 @pytest.mark.parametrize("chunk_lines", [1, 3, 10, 1_000])
-async def test_the_last_record_of_a_key_wins(chunk_lines):
+async def test_the_last_record_of_a_key_wins(chunk_lines, monkeypatch):
+    monkeypatch.setattr("kvstore.cli.transfer.import_reader.CHUNK_LINES", chunk_lines)
     for seed in range(10):
         rng = random.Random(seed)
         rows = [
@@ -331,7 +326,7 @@ async def test_the_last_record_of_a_key_wins(chunk_lines):
         while line <= len(rows):
             run = Import(client, ProgressLine("importing"), from_line=line)
             with contextlib.suppress(CommandFailed):
-                await run.run(Reader(io.BytesIO(content), "f", line, skip_bad=True, chunk_lines=chunk_lines))
+                await run.run(Reader(io.BytesIO(content), "f", line, skip_bad=True))
             line = run.next_line
         assert client.stored == {key: (value, ttl) for key, value, ttl in rows if value != b"huge"}, seed
 

@@ -45,7 +45,6 @@ class Reader:
     options: ImportOptions = field(default_factory=ImportOptions)
     bad: int = 0
     key_bytes_max: int = KEY_BYTES_MAX
-    chunk_lines: int = CHUNK_LINES
     is_quiet: bool = False  # for a pass that only checks the input
     text: TextInput = field(init=False)
     _lock: threading.Lock = field(default_factory=threading.Lock)  # both the reading thread and the loop reject records
@@ -72,7 +71,7 @@ class Reader:
                 chunk.lines.append(line)
                 chunk.last = line - 1 if ordinal else line  # in a document, more records may follow on the same line
                 size += len(content[0]) + len(content[1])
-                if len(chunk.pairs) >= self.chunk_lines or size >= CHUNK_BYTES:
+                if len(chunk.pairs) >= CHUNK_LINES or size >= CHUNK_BYTES:
                     chunk.end = text.position
                     yield chunk
                     chunk, size = Chunk(first=chunk.last + 1), 0

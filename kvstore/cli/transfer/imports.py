@@ -21,10 +21,10 @@ from kvstore.base.text import counted
 from kvstore.cli.progress import ProgressLine
 from kvstore.cli.render import print_json
 from kvstore.cli.target import Target, kvctl_command
-from kvstore.cli.transfer.bulk import FRAMES_MAX, Import
+from kvstore.cli.transfer.bulk import Import
 from kvstore.cli.transfer.etcd_options import EtcdOptions, etcd_options
 from kvstore.cli.transfer.import_formats import FORMATS, ImportOptions
-from kvstore.cli.transfer.import_reader import CHUNK_LINES, Reader
+from kvstore.cli.transfer.import_reader import Reader
 from kvstore.cli.transfer.other_fields import PAIR_FIELDS
 from kvstore.remote.failure import CommandFailed
 from kvstore.system.threads import in_daemon_thread
@@ -48,18 +48,15 @@ async def _opened(file: str) -> AsyncIterator[io.BufferedReader]:
         yield io.BufferedReader(raw, 1024 * KIB)
 
 
-async def _follow_limits(target: Target, reader: Reader) -> None:
-    """Give the reader the keyspace's limits. If they are unknown, the nodes decide."""
+async def _follow_key_limit(target: Target, reader: Reader) -> None:
+    """Let the reader stop exactly at a key that is too long. If the limit is unknown, the nodes decide."""
     reader.key_bytes_max = LONG_KEY_BYTES_MAX
     with contextlib.suppress(CommandFailed):
         async with target.rest() as rest:
             rows = await rest.get("/v1/keyspaces", list[documents.Keyspace])
         for row in rows:
-            if row["name"] == target.keyspace:
-                if not row["long_keys"]:  # so that an import stops exactly at an overlong key
-                    reader.key_bytes_max = KEY_BYTES_MAX
-                if rate_limit := row["rate_limit"]:
-                    reader.chunk_lines = min(CHUNK_LINES, max(1, rate_limit // FRAMES_MAX))
+            if row["name"] == target.keyspace and not row["long_keys"]:
+                reader.key_bytes_max = KEY_BYTES_MAX
 
 
 def _encoding(_context: click.Context, _parameter: click.Parameter, name: str | None) -> str | None:
@@ -190,7 +187,7 @@ async def _checked(reader: Reader, start: int, total_bytes: int) -> Reader:
 
 async def _import_records(target: Target, reader: Reader, start: int) -> None:
     begun, total_bytes = time.monotonic(), _size_of(reader.source)
-    await _follow_limits(target, reader)
+    await _follow_key_limit(target, reader)
     if total_bytes is not None:
         reader = await _checked(reader, start, total_bytes)
     async with target.client() as client:
