@@ -39,6 +39,7 @@ def dump(*records, **fields):
         ([*EXPORT, EMPTY, A, *EXPORT], 7),
         ([dict.fromkeys(EMPTY) | record for record in EXPORT], 3),  # as from a data frame
         ([A | {"export_start": True, "export_count": 1}], 1),
+        ([A | {"export_start": True, "export_count": "1"}], 1),
         ([A, B], 2),
         ([EMPTY], 0),
         ([[]], 0),

@@ -89,7 +89,7 @@ def test_a_file_has_one_format(documents):
         read(lines(documents).encode())
 
 
-@pytest.mark.parametrize(("form", "record"), [("etcd", ETCD), ("consul", CONSUL)])
+@pytest.mark.parametrize(("form", "record"), [("etcd", ETCD), ("consul", CONSUL), ("consul", CONSUL | {"flags": "0"})])
 def test_a_record_that_may_be_base64_needs_a_format(form, record):
     for records in ([record], [PLAIN, record]):
         with pytest.raises(CommandFailed, match=f"--format {form} to decode"):

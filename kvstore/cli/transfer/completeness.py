@@ -46,7 +46,7 @@ class Completeness:
         if (count := fields.get(COUNT)) is not None:
             if self._records is None:
                 self._refuse("an export ends here, but its first record is missing")
-            elif count != self._records:
+            elif count not in (self._records, str(self._records)):
                 self._refuse(f"the export has {counted(self._records, 'record')}, but its {COUNT} is {count!r:.20}")
             self._records = None
         return is_record

@@ -83,7 +83,9 @@ def rows(
             if size >= RECORD_CHARS_MAX:
                 raise UnreadableInput(start, f"the row is longer than {RECORD_CHARS_MAX} bytes; is a quote missing?")
             line = line.lstrip(BOM) if starts_row else line
-            if size > RECORD_PARTS_MAX:  # a row goes on in the next line only inside quotes
+            if (
+                size > RECORD_PARTS_MAX and layout.delimiter in line
+            ):  # a row goes on in the next line only inside quotes
                 cells_seen += _separators(line if starts_row else '"' + line, layout)
                 if cells_seen > RECORD_PARTS_MAX:
                     raise UnreadableInput(start, f"the row has more than {RECORD_PARTS_MAX:,} cells; check the quotes")

@@ -38,6 +38,7 @@ _COMMENTS = ("#", "//")
 _DOCUMENT = re.compile(
     r'\[\s*(\{|\]|\Z)|\{\s*("(count|more|cursor)":\s*[^\s,]++,\s*){0,3}"(header|kvs|items)"\s*:\s*[\[{]|\{\n(?!\{)'
 )
+_NUMBER = re.compile(r"[0-9]+(\.0)?")  # also as a data frame or a spreadsheet rewrites it
 _KVCTL_FIELDS = ["key", "value", "mod_revision", "create_revision", "version"]  # etcd has them in another order
 _CSV_ADVICE = "CSV needs a header row with the columns key and value, or --no-header"
 
@@ -173,7 +174,8 @@ class RecordParser:
     def _detect(self, fields: dict[str, Any], container: str) -> None:
         """Take the file's format from its first record. Raises BadLine if a record has, or may have, another one."""
         looks = "" if len(fields) <= 2 or container == SCAN_LIST else _looks_of(fields)
-        found = "etcd" if container == ETCD_LIST else "consul" if (container, looks) == (ARRAY, "consul") else "json"
+        is_consul = (container, looks) == (ARRAY, "consul") and type(fields["flags"]) is int
+        found = "etcd" if container == ETCD_LIST else "consul" if is_consul else "json"
         if self._format == "auto":
             self._format = found
         if found != self._format:
@@ -221,7 +223,7 @@ class RecordParser:
 
 def _looks_of(fields: dict[str, Any]) -> str:
     """The dump format whose fields a record has, or ""."""
-    if type(fields.get("flags")) is int and fields.keys() - CONSUL_FIELDS == {"key", "value"}:
+    if _NUMBER.fullmatch(str(fields.get("flags"))) and fields.keys() - CONSUL_FIELDS == {"key", "value"}:
         return "consul"
     is_etcd = "create_revision" in fields and "key" in fields and "value_base64" not in fields
     return "etcd" if is_etcd and list(fields) != _KVCTL_FIELDS else ""

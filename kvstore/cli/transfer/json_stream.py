@@ -10,6 +10,7 @@ import json
 import re
 from collections.abc import Generator, Iterator
 from dataclasses import dataclass, field
+from itertools import islice
 from typing import Any
 
 from kvstore.cli.text_input import RECORD_CHARS_MAX, RECORD_PARTS_MAX, TextInput, UnreadableInput
@@ -39,7 +40,7 @@ def is_crowded(text: str, start: int = 0) -> bool:
     if len(text) - start <= 2 * RECORD_PARTS_MAX or text[start] not in "[{":
         return False
     depth = parts = 0
-    for token in _TOKEN.finditer(text, start):
+    for token in islice(_TOKEN.finditer(text, start), 5 * RECORD_PARTS_MAX):  # a well-formed part has at most four
         first = text[token.start()]
         depth += (first in "[{") - (first in "]}")
         parts += first in "[{,"
