@@ -5,8 +5,10 @@ import threading
 
 import pytest
 
+from kvstore.base.errors import NotOneMoment
 from kvstore.cli.transfer import export
-from kvstore.client import snapshot
+from kvstore.client import Client, snapshot
+from kvstore.client.past import PastItem
 
 
 def test_every_line_is_a_record_unless_there_are_no_keys(ctl):
@@ -46,3 +48,15 @@ def test_the_snapshot_is_renewed_while_the_output_blocks(ctl, monkeypatch):
     monkeypatch.setattr(export, "WRITE_BYTES", 1)
     monkeypatch.setattr(export, "_export", with_slow_reader)
     assert [json.loads(line)["key"] for line in ctl("export", "-").stdout.splitlines()] == list("abc")
+
+
+def test_a_past_time_that_may_divide_a_transaction_needs_no_consistent(ctl, monkeypatch):
+    async def scan_at(*_, consistent, **__):
+        if consistent:
+            raise NotOneMoment
+        yield PastItem(b"a", b"1", 1, 1, 1, None, 0)
+
+    monkeypatch.setattr(Client, "scan_at", scan_at)
+    assert "export_count" not in ctl("export", "-", "--at", "1s ago", exit_code=1).stdout
+    assert json.loads(ctl("export", "-", "--at", "1s ago", "--no-consistent").stdout)["export_count"] == 1
+    assert "only applies with --at" in ctl("export", "-", "--no-consistent", exit_code=2).stderr

@@ -1,6 +1,6 @@
 """`kvctl export`.
 
-Invariant: an export is one moment, or fails. Only one that has succeeded ends with its count (completeness.py).
+Invariant: an export is one moment or fails, unless it has --no-consistent. Only a whole one ends with its count.
 Invariant: the event loop never waits for the output, so the snapshot is renewed however slowly a pipe is read.
 """
 
@@ -19,7 +19,7 @@ import msgspec
 from kvstore.base.errors import Compacted, KVError
 from kvstore.base.limits import KIB
 from kvstore.base.text import counted
-from kvstore.cli.keys.data import TIME_HELP, at_option, check_range, range_options
+from kvstore.cli.keys.data import TIME_HELP, at_option, check_range, consistent_option, range_options
 from kvstore.cli.progress import ProgressLine
 from kvstore.cli.records import EXPORT_FAILED, encode_line, readable
 from kvstore.cli.render import note, print_json, without_controls
@@ -47,9 +47,16 @@ WRITE_BYTES = 256 * KIB  # handed to the writing thread at a time
 @click.argument("file", metavar="FILE")
 @range_options
 @at_option
+@consistent_option
 @kvctl_command
 async def export_command(
-    target: Target, file: str, prefix: bytes | None, start: bytes | None, end: bytes | None, at: datetime | None
+    target: Target,
+    file: str,
+    prefix: bytes | None,
+    start: bytes | None,
+    end: bytes | None,
+    at: datetime | None,
+    consistent: bool,
 ) -> None:
     """Export a keyspace or a range to a file.
 
@@ -57,6 +64,8 @@ async def export_command(
     """
     begun = time.monotonic()
     check_range(prefix=prefix, start=start, end=end)
+    if at is None and not consistent:
+        raise click.UsageError("--no-consistent only applies with --at")
     code = "BAD_INPUT"  # until the file is open
     try:
         with writing(file, await in_daemon_thread(lambda: open_in_place(file))) as write:
@@ -64,7 +73,7 @@ async def export_command(
             with _marking_failure(file, write):
                 async with (
                     target.client() as client,
-                    contextlib.aclosing(_timed_items(client, prefix, start, end, at)) as items,
+                    contextlib.aclosing(_timed_items(client, prefix, start, end, at, consistent)) as items,
                 ):
                     keys = await _export(items, _for_terminal(write) if _is_terminal(file) else write)
     except OSError as error:
@@ -99,7 +108,7 @@ def _marking_failure(file: str, write: Callable[[bytes], object]) -> Iterator[No
 
 
 async def _timed_items(
-    client: Client, prefix: bytes | None, start: bytes | None, end: bytes | None, at: datetime | None
+    client: Client, prefix: bytes | None, start: bytes | None, end: bytes | None, at: datetime | None, consistent: bool
 ) -> AsyncGenerator[tuple[Item, int]]:
     """Each key of the range with its remaining milliseconds, or 0."""
     from kvstore.client.keys import range_of
@@ -108,7 +117,7 @@ async def _timed_items(
     if end and start == end:
         return
     if at is not None:
-        async for past in client.scan_at(at, start=start, end=end):
+        async for past in client.scan_at(at, start=start, end=end, consistent=consistent):
             yield past, round(1_000 * (past.ttl or 0))
         return
     async with client.snapshot(start=start or None, end=end or None) as view:
@@ -135,7 +144,7 @@ async def _export(items: AsyncIterator[tuple[Item, int]], write: Callable[[bytes
         except KVError as error:
             failed = failure.from_error(error, reading=True)
             failed.message += f" (after {keys:,} keys, the last is {readable(last)})" if keys else ""
-            if isinstance(error, Compacted) and keys:
+            if type(error) is Compacted and keys:
                 failed.hint = "export again, to a file or a faster reader, or raise the keyspace's --history-size"
             raise failed from None
         ready += _with_field(line, COUNT, keys) if keys else msgspec.json.encode(NO_KEYS) + b"\n"
