@@ -7,7 +7,7 @@ import urllib.request
 
 import pytest
 
-from kvstore.base.errors import Conflict, Invalid, Unavailable
+from kvstore.base.errors import Conflict, Invalid
 from kvstore.base.versions import ClusterVersion, Feature
 from kvstore.operations import KeptPut, Put, Txn, traits
 from kvstore.operations.two_phase import Attempt, Prepare
@@ -167,9 +167,10 @@ def test_no_shard_proposes_it_before_every_member_can_apply_it(node, kv, monkeyp
     txn, old = Txn(0, [], [Put(0, b"a", b""), KeptPut(0, b"z", b"")]), ClusterVersion("0.6.0")
     for operation in (txn, Prepare(0, b"", b"", Attempt(b"id", None, 0, 0), txn)):
         assert traits.missing_feature([operation], old) is Feature.KEPT_EXPIRY
-    monkeypatch.setattr(ClusterVersion, "allows", lambda self, feature: False)
+    refused = []
+    monkeypatch.setattr(ClusterVersion, "allows", lambda self, feature: bool(refused))
+    monkeypatch.setattr(ClusterVersion, "refusal", lambda self, feature: refused.append(feature) or "not yet")
     for batch in (kv.batch(), kv.batch().put("a", "v")):  # in one shard, and across two
-        with pytest.raises(Unavailable):
-            batch.put("z", "v", keep_ttl=True).commit(timeout=0.5)
-    monkeypatch.undo()
-    assert kv.count() == 0
+        refused.clear()
+        batch.put("z", "v", keep_ttl=True).commit()  # the client retries until the upgrade is complete
+        assert refused == [Feature.KEPT_EXPIRY]
