@@ -74,11 +74,17 @@ def columns() -> int:
 
 
 def print_table(
-    headings: Sequence[str], rows: Iterable[Sequence[Any]], *, empty: str = "nothing", folds: str = ""
+    headings: Sequence[str],
+    rows: Iterable[Sequence[Any]],
+    *,
+    empty: str = "nothing",
+    folds: str = "",
+    continues: bool = False,
 ) -> None:
     """Print a table. Headings that start with ">" are right-aligned.
 
-    `folds` names the only column that may wrap on a narrow terminal; "" allows any.
+    `folds` names the only column that may wrap on a narrow terminal; "" allows any. A table that `continues` another
+    has no headings.
     """
     from rich import box
     from rich.console import Console
@@ -90,6 +96,7 @@ def print_table(
         note(empty)
         return
     table = Table(box=box.SIMPLE_HEAD, pad_edge=False, show_edge=False, collapse_padding=True, header_style="bold")
+    table.show_header = not continues
     for heading in headings:
         table.add_column(
             heading.lstrip(">"),

@@ -87,7 +87,7 @@ def test_transfer_moves_the_leadership_and_nothing_is_lost(cluster: ThreadedClus
     other = next(name for name in ("n1", "n2", "n3") if name != leader)
     assert ctl("shards", "transfer", "2", other).stdout == f"{other} leads shard 2\n"
     assert cluster.leader(2) == other
-    assert ctl("get", "before").stdout == "1\n"
+    assert ctl("get", "before").stdout == "1"
     assert ctl.json("shards", "transfer", "2", leader)["leader"] == leader
 
 
@@ -126,7 +126,7 @@ def test_nodes_come_and_go_and_three_replicas_are_kept() -> None:
         assert settled(without=gone) == left
         cluster.kill(gone)
         assert [row["name"] for row in ctl.json("members")] == left
-        assert ctl("get", "a").stdout == "1\n"
+        assert ctl("get", "a").stdout == "1"
         assert ctl("replicas", "remove", "2", "n4").stdout == "shard 2 has no replica on n4 any more\n"
         assert settled(without=gone) == left
         assert ctl("replicas", "add", "2", "n4").stdout == "shard 2 has a replica on n4\n"  # already there: a no-op

@@ -12,7 +12,7 @@ from tests.cli.conftest import Kvctl, endpoints_of
 
 def test_put_get_delete(ctl: Kvctl) -> None:
     assert ctl("put", "fruit", "apple").stdout.startswith("ok, revision ")
-    assert ctl("get", "fruit").stdout == "apple\n"
+    assert ctl("get", "fruit").stdout == "apple"
     assert ctl("delete", "fruit").stdout == "deleted\n"
     assert ctl("delete", "fruit").stdout == "nothing to delete\n"
     assert ctl.error("get", "fruit", exit_code=3) == "kvctl: NOT_FOUND: there is no key fruit"
@@ -42,7 +42,7 @@ def test_binary_values_and_keys(ctl: Kvctl) -> None:
     value = bytes(range(256))
     ctl("put", "@base64:AP8=", "-", stdin=value)
     assert ctl("get", "@base64:AP8=", "--raw").stdout_bytes == value
-    assert ctl("get", "@base64:AP8=").stdout_bytes == value + b"\n"
+    assert ctl("get", "@base64:AP8=").stdout_bytes == value
     assert ctl.json("get", "@base64:AP8=")["key_base64"] == "AP8="
     assert "\\x00\\xff" in ctl("scan").stdout
     ctl("put", "empty", "")
@@ -59,7 +59,7 @@ def test_cas_conditions(ctl: Kvctl) -> None:
     revision = ctl.json("get", "lock")["mod_revision"]
     ctl("cas", "lock", "they", "--revision", str(revision))
     ctl.error("cas", "lock", "we", "--revision", str(revision), exit_code=4)
-    assert ctl("get", "lock").stdout == "they\n"
+    assert ctl("get", "lock").stdout == "they"
     assert ctl.error("cas", "none", "x", "--expect", "y", exit_code=4).startswith(
         "kvctl: CONFLICT: there is no such key (hint:"
     )
@@ -110,7 +110,7 @@ def test_delete_range_asks_first(ctl: Kvctl) -> None:
     ctl("put", "a", "1")
     refused = ctl("delete-range", "--prefix", "a", stdin=b"n\n", exit_code=1)
     assert "Delete all keys that begin with a?" in refused.stderr
-    assert ctl("get", "a").stdout == "1\n"
+    assert ctl("get", "a").stdout == "1"
     assert ctl("delete-range", "--prefix", "a", stdin=b"y\n").stdout == "deleted 1 key\n"
 
 
@@ -161,12 +161,12 @@ def test_an_unknown_keyspace(ctl: Kvctl) -> None:
 def test_options_may_stand_before_and_after_and_the_later_counts(cluster: ThreadedCluster, ctl: Kvctl) -> None:
     ctl("put", "a", "1")
     nowhere = Kvctl("http://127.0.0.1:1")
-    assert nowhere("--endpoints", endpoints_of(cluster), "get", "a").stdout == "1\n"
-    assert nowhere("get", "a", "--endpoints", endpoints_of(cluster)).stdout == "1\n"
-    assert ctl("-o", "json", "get", "a", "-o", "table").stdout == "1\n"
+    assert nowhere("--endpoints", endpoints_of(cluster), "get", "a").stdout == "1"
+    assert nowhere("get", "a", "--endpoints", endpoints_of(cluster)).stdout == "1"
+    assert ctl("-o", "json", "get", "a", "-o", "table").stdout == "1"
     assert ctl("-o", "json", "get", "a").stdout == ctl("get", "a", "-o", "json").stdout
     one = cluster.endpoints[1].removeprefix("http://")
-    assert nowhere("--endpoints", one, "get", "a").stdout == "1\n"
+    assert nowhere("--endpoints", one, "get", "a").stdout == "1"
 
 
 def test_no_cluster_there() -> None:

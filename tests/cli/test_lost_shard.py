@@ -105,5 +105,5 @@ def test_after_a_restart_that_forgets_its_route_no_check_passes(lost):
         assert (status_of(cluster, name, "/readyz"), status_of(cluster, name, "/readyz?partial=true")) == (503, 200)
 
     cluster.start(holder)
-    assert ctl("--keyspace", "one", "get", "key").stdout == "kept\n"
+    assert ctl("--keyspace", "one", "get", "key").stdout == "kept"
     eventually(lambda: all(ctl(command, exit_code=None).exit_code == 0 for command in ("shards", "time", "status")))

@@ -162,7 +162,7 @@ def test_keyspaces_are_created_and_listed() -> None:
         lines = [line.split()[:3] for line in ctl("keyspaces").stdout.splitlines()[2:]]
         assert lines == [["default", "1", "3"], ["orders", "2", "2"]]
         ctl("--keyspace", "orders", "put", "k", "v")
-        assert ctl("--keyspace", "orders", "get", "k").stdout == "v\n"
+        assert ctl("--keyspace", "orders", "get", "k").stdout == "v"
         assert ctl.error("get", "k", exit_code=3)
         ctl("settings", "set", "rebalance=false")  # a replica that moves counts twice
         assert ctl("--keyspace", "orders", "shards", "split", "--at", "m").stdout

@@ -42,7 +42,7 @@ def spawn(ctl: Kvctl, *arguments: str, **options: Any) -> subprocess.CompletedPr
 @pytest.mark.parametrize("value", VALUES)
 def test_a_pipe_gets_the_exact_value(ctl: Kvctl, value: bytes) -> None:
     ctl("put", "a", "-", stdin=value)
-    assert ctl("get", "a").stdout_bytes == value + b"\n"
+    assert ctl("get", "a").stdout_bytes == value
     assert ctl("get", "a", "--raw").stdout_bytes == value
 
 

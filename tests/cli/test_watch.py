@@ -88,5 +88,5 @@ def test_history_and_past_reads(ctl):
     assert [(one["type"], one.get("value")) for one in changes] == [("delete", None), ("put", "b"), ("put", "a")]
     assert ctl.json("history", "versioned", "--limit", "2") == {"changes": changes[:2], "more": True}
     assert ctl("history", "versioned").stdout.splitlines()[-1].split() == [str(first), "put", "1", "a"]
-    assert ctl("get", "versioned", "--revision", str(first)).stdout == "a\n"
+    assert ctl("get", "versioned", "--revision", str(first)).stdout == "a"
     assert "at revision" in ctl.error("get", "versioned", "--revision", str(changes[0]["mod_revision"]), exit_code=3)

@@ -1,6 +1,8 @@
 """`kvctl queue`: adds messages to queues, counts them, and handles dead letters."""
 
+from collections.abc import AsyncIterator
 from dataclasses import asdict
+from functools import partial
 from typing import TYPE_CHECKING
 
 import click
@@ -9,14 +11,16 @@ from kvstore.base.errors import NotFound
 from kvstore.base.text import counted
 from kvstore.cli.durations import parse_seconds
 from kvstore.cli.keys.data import KEY, VALUE, reading
+from kvstore.cli.listing import Listing, limit_option
 from kvstore.cli.records import field, readable
 from kvstore.cli.render import note, print_json, print_table
 from kvstore.cli.target import Target, kvctl_command
 
 if TYPE_CHECKING:
     from kvstore.client import Client
-    from kvstore.recipes import Queue
+    from kvstore.recipes import DeadLetter, Queue
 
+PAGE_LETTERS = 100
 PREVIEW_CHARACTERS = 60
 name_argument = click.argument("name", type=KEY)
 id_argument = click.argument("message_id", metavar="[ID]", required=False)
@@ -60,23 +64,36 @@ async def stats(target: Target, name: bytes) -> None:
 
 @queue.command()
 @name_argument
-@click.option("--limit", type=click.IntRange(1, 1_000), default=100, metavar="N", help="List at most N. [100]")
+@limit_option("dead letters", 100)
 @click.option("--after", metavar="ID", help="Continue after this message.")
 @kvctl_command
-async def dead(target: Target, name: bytes, limit: int, after: str | None) -> None:
+async def dead(target: Target, name: bytes, limit: int | None, after: str | None) -> None:
     """List dead letters. Only JSON output has long values and errors in full."""
     async with target.client() as client:
-        letters = await reading(_queue(client, name).dead_letters(limit=limit, after=after))
-    if target.json:
-        records = [
-            {"id": one.id, "attempts": one.attempts, "error": one.error, **field("value", one.value)} for one in letters
-        ]
-        print_json({"dead": records})
-        return
-    rows = [(one.id, one.attempts, _preview(one.error.encode()), _preview(one.value)) for one in letters]
-    print_table(("ID", ">ATTEMPTS", "ERROR", "VALUE"), rows, empty="no dead letters")
-    if len(letters) == limit:
-        note(f"there may be more: continue with --after {letters[-1].id}")
+        read = partial(_dead_letters, _queue(client, name), after)
+        listing = Listing(read, limit, lambda one: len(one.value))
+        if target.json:
+            await listing.print_json("dead", _letter_fields)
+            return
+        async for letters, continues in listing.parts():
+            rows = [(one.id, one.attempts, _preview(one.error.encode()), _preview(one.value)) for one in letters]
+            print_table(("ID", ">ATTEMPTS", "ERROR", "VALUE"), rows, empty="no dead letters", continues=continues)
+    if listing.more and listing.last is not None:
+        note(f"more follow: continue with --after {listing.last.id}")
+
+
+def _letter_fields(one: DeadLetter) -> dict[str, object]:
+    return {"id": one.id, "attempts": one.attempts, "error": one.error, **field("value", one.value)}
+
+
+async def _dead_letters(source: Queue[Client], after: str | None, left: int | None) -> AsyncIterator[DeadLetter]:
+    while left != 0:
+        letters = await source.dead_letters(limit=min(left or PAGE_LETTERS, PAGE_LETTERS), after=after)
+        if not letters:
+            return
+        for letter in letters:
+            yield letter
+        after, left = letters[-1].id, left and left - len(letters)
 
 
 @queue.command()

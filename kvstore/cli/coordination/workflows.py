@@ -13,6 +13,7 @@ from kvstore.cli.coordination.workflows_schedules import schedules
 from kvstore.cli.coordination.workflows_shared import connect, parse_json, print_outcome, tag_option, warn_unserved
 from kvstore.cli.coordination.workflows_text import print_event, print_run, print_runs
 from kvstore.cli.durations import parse_delay
+from kvstore.cli.listing import limit_option
 from kvstore.cli.records import print_value
 from kvstore.cli.render import note, print_json
 from kvstore.cli.target import Target, kvctl_command
@@ -79,11 +80,11 @@ async def start(target: Target, name: str, run_id: str | None, arguments: list[A
 @click.option("--status", type=click.Choice(STATUSES), help="Only runs with this status.")
 @click.option("--name", metavar="NAME", help="Only runs of this workflow.")
 @tag_option("Only runs with this tag.")
-@click.option("--limit", type=click.IntRange(min=1), default=100, show_default=True, help="Maximum number of runs.")
+@limit_option("runs", 100, None)
 @click.option("--cursor", metavar="CURSOR", help="Continue an earlier list.")
 @kvctl_command
 async def list_runs(
-    target: Target, status: str | None, name: str | None, tags: dict[str, str], limit: int, cursor: str | None
+    target: Target, status: str | None, name: str | None, tags: dict[str, str], limit: int | None, cursor: str | None
 ) -> None:
     """List runs, newest first."""
     from kvstore.workflows.client import collect

@@ -8,6 +8,7 @@ import click
 from kvstore.base.errors import KVError
 from kvstore.cli.coordination.workflows_shared import connect, parse_json, print_outcome, tag_option, warn_unserved
 from kvstore.cli.coordination.workflows_text import print_schedule, print_schedules, schedule_state
+from kvstore.cli.listing import default_limit, limit_option
 from kvstore.cli.render import note, print_json
 from kvstore.cli.target import Target, kvctl_command, run, target_of, target_options
 from kvstore.runs import views
@@ -32,15 +33,15 @@ def schedules(context: click.Context) -> None:
     """
     if context.invoked_subcommand is None:
         target = target_of(context)
-        run(target, lambda: _list(target, "", LIST_DEFAULT, None))
+        run(target, lambda: _list(target, "", default_limit(LIST_DEFAULT), None))
 
 
 @schedules.command("list")
 @click.option("--prefix", default="", metavar="TEXT", help="Only schedules whose names begin with TEXT.")
-@click.option("--limit", type=click.IntRange(min=1), default=LIST_DEFAULT, show_default=True, help="Maximum number.")
+@limit_option("schedules", LIST_DEFAULT, None)
 @click.option("--cursor", metavar="CURSOR", help="Continue an earlier list.")
 @kvctl_command
-async def list_schedules(target: Target, prefix: str, limit: int, cursor: str | None) -> None:
+async def list_schedules(target: Target, prefix: str, limit: int | None, cursor: str | None) -> None:
     """List schedules in order of name."""
     await _list(target, prefix, limit, cursor)
 
@@ -121,7 +122,7 @@ async def delete(target: Target, name: str) -> None:
     print_outcome(target, {"name": name, "deleted": deleted}, "deleted" if deleted else "nothing to delete")
 
 
-async def _list(target: Target, prefix: str, limit: int, cursor: str | None) -> None:
+async def _list(target: Target, prefix: str, limit: int | None, cursor: str | None) -> None:
     from kvstore.workflows.client import collect_schedules
 
     async with connect(target, schedules=True) as (client, _):

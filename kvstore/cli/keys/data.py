@@ -19,6 +19,7 @@ from kvstore.base.limits import REQUEST_BYTES_MAX
 from kvstore.base.text import counted
 from kvstore.cli.confirm import confirm
 from kvstore.cli.durations import parse_time, parse_ttl
+from kvstore.cli.listing import Listing, limit_option
 from kvstore.cli.records import AS_BASE64, field, print_value, readable, record, shortened, typed
 from kvstore.cli.render import columns, note, print_json, print_table
 from kvstore.cli.target import Target, kvctl_command, stop, target_of
@@ -146,27 +147,29 @@ async def put(
 
 @click.command(
     epilog=BYTES_HELP + "\n\n\b\nExamples:\n  kvctl get fruit\n  kvctl get user/42 | jq .name\n"
-    "  kvctl get config/app --raw > app.toml"
+    "  kvctl get config/app > app.toml"
 )
 @click.argument("key", type=KEY)
-@click.option("--raw", is_flag=True, help="Add no line break, and do not escape for a terminal.")
+@click.option("--raw", is_flag=True, help="Print the exact bytes on a terminal too.")
 @click.option("--revision", type=click.IntRange(min=1), metavar="N", help="Read the value as of revision N.")
 @kvctl_command
 async def get(target: Target, key: bytes, raw: bool, revision: int | None) -> None:
     """Print the value of KEY. Exits with 3 if the key does not exist.
 
-    A pipe or file gets the exact bytes, followed by one line break. On a terminal, backslashes and control characters
-    are escaped.
+    A pipe or file gets the exact bytes. On a terminal, backslashes and control characters are escaped, and a line break
+    follows.
     """
+    if raw and target.json:
+        raise click.UsageError("give either --raw or -o json")
     async with target.client() as client:
         found = await reading(client.get_record(key, revision=revision))
     if found is None:
         raise no_such_key(key, revision)
-    if raw:
+    if target.json:
+        print_json(record(key, found))
+    elif raw or not sys.stdout.isatty():
         sys.stdout.buffer.write(found.value)
         sys.stdout.buffer.flush()
-    elif target.json:
-        print_json(record(key, found))
     else:
         print_value(found.value)
 
@@ -295,9 +298,7 @@ async def incr(target: Target, key: bytes, delta: int, ttl: float | None) -> Non
     '  kvctl scan --start a --end b --reverse -o json\n  kvctl scan --prefix user/ --at "20m ago"'
 )
 @range_options
-@click.option(
-    "--limit", type=click.IntRange(1, 1_000_000), default=100, show_default=True, help="Maximum number of keys."
-)
+@limit_option("keys", 100)
 @click.option("--reverse", is_flag=True, help="List in descending order.")
 @click.option("--keys-only", is_flag=True, help="Print one key per line, without fetching values.")
 @at_option
@@ -308,7 +309,7 @@ async def scan(
     prefix: bytes | None,
     start: bytes | None,
     end: bytes | None,
-    limit: int,
+    limit: int | None,
     reverse: bool,
     keys_only: bool,
     at: datetime | None,
@@ -316,46 +317,42 @@ async def scan(
 ) -> None:
     """List keys with their values.
 
-    Keys are sorted bytewise. Use kvctl export for large ranges.
+    Keys are sorted bytewise. To copy keys with their TTLs, use kvctl export.
     """
     check_range(prefix=prefix, start=start, end=end)
     async with target.client() as client:
-        try:
-            read = client.scan if at is None else partial(client.scan_at, at)
-            found = read(
-                prefix=prefix,
-                start=start,
-                end=end,
-                limit=limit + 1,
-                reverse=reverse,
-                keys_only=keys_only,
-                consistent=consistent,
-            )
-            items: list[Item] = [item async for item in found]
-        except KVError as error:
-            raise failure.from_error(error, reading=True) from None
-    more = len(items) > limit
-    del items[limit:]
-    if target.json:
-        print_json({"items": [record(item.key, item, value=not keys_only) for item in items], "more": more})
-        return
-    if keys_only and items:
-        click.echo("\n".join(readable(item.key) for item in items))
-    else:
-        _print_items(items)
-    if more:
-        last = typed(items[-1].key)
+        read = partial(
+            client.scan if at is None else partial(client.scan_at, at),
+            prefix=prefix,
+            start=start,
+            end=end,
+            reverse=reverse,
+            keys_only=keys_only,
+            consistent=consistent,
+        )
+        listing = Listing[Item](lambda most: read(limit=most), limit, lambda item: len(item.value))
+        if target.json:
+            await listing.print_json("items", lambda item: record(item.key, item, value=not keys_only))
+            return
+        async for items, continues in listing.parts():
+            if keys_only and items:
+                click.echo("\n".join(readable(item.key) for item in items))
+            else:
+                _print_items(items, continues)
+    if listing.more and listing.last is not None:
+        last = typed(listing.last.key)
         way = f"--end {last}" if reverse else f"the keys after {last}"
         note(f"more follow ({way}); raise --limit, or use kvctl export")
 
 
-def _print_items(items: list[Item]) -> None:
+def _print_items(items: list[Item], continues: bool) -> None:
     rows = [(readable(item.key), item.value, str(item.mod_revision), str(item.version)) for item in items]
     width = max(20, columns() - 24 - max((len(row[0]) for row in rows), default=0))
     print_table(
         ("KEY", "VALUE", ">REVISION", ">VERSION"),
         [(key, shortened(value, width), revision, version) for key, value, revision, version in rows],
         empty="no keys found",
+        continues=continues,
     )
 
 

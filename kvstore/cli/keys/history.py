@@ -1,20 +1,20 @@
 """`kvctl history`: lists the retained changes of a key or a range."""
 
+from collections.abc import AsyncIterator
 from datetime import datetime
 from typing import Any
 
 import click
 
-from kvstore.base.errors import KVError
 from kvstore.base.times import format_ms
 from kvstore.cli.durations import parse_time
 from kvstore.cli.keys.data import BYTES_HELP, KEY, TIME_HELP, check_range, range_options
+from kvstore.cli.listing import Listing, limit_option
 from kvstore.cli.records import field, readable, record, shortened
-from kvstore.cli.render import columns, note, print_json, print_table
+from kvstore.cli.render import columns, note, print_table
 from kvstore.cli.target import Target, kvctl_command
 from kvstore.operations import Change
 from kvstore.operations.past import TimedChange
-from kvstore.remote import failure
 
 
 @click.command(
@@ -25,9 +25,7 @@ from kvstore.remote import failure
 @range_options
 @click.option("--since", type=parse_time, metavar="TIME", help="Only a range's changes from TIME on.")
 @click.option("--until", type=parse_time, metavar="TIME", help="Only a range's changes before TIME.")
-@click.option(
-    "--limit", type=click.IntRange(1, 1_000_000), default=100, show_default=True, help="Maximum number of changes."
-)
+@limit_option("changes", 100)
 @kvctl_command
 async def history(
     target: Target,
@@ -37,7 +35,7 @@ async def history(
     end: bytes | None,
     since: datetime | None,
     until: datetime | None,
-    limit: int,
+    limit: int | None,
 ) -> None:
     """List the recent changes of KEY or a range, newest first.
 
@@ -50,25 +48,24 @@ async def history(
         raise click.UsageError("--since and --until need a range, such as --prefix")
     check_range(prefix=prefix, start=start, end=end)
     async with target.client() as client:
-        found = (
-            client.range_history(prefix=prefix, start=start, end=end, since=since, until=until, limit=limit + 1)
-            if key is None
-            else client.history(key, limit=limit + 1)
-        )
-        try:
-            changes = [change async for change in found]
-        except KVError as error:
-            raise failure.from_error(error, reading=True) from None
-    shown, more = changes[:limit], len(changes) > limit
-    if target.json:
-        print_json({"changes": [_fields(change) for change in shown], "more": more})
-        return
-    if key is None:
-        _print_range([change for change in shown if isinstance(change, TimedChange)])
-    else:
-        empty = f"no changes of {readable(key)} are retained"
-        print_table((">REVISION", "TYPE", ">VERSION", "VALUE"), map(_cells, shown), empty=empty)
-    if more:
+
+        def read(most: int | None) -> AsyncIterator[Change]:
+            if key is not None:
+                return client.history(key, limit=most)
+            return client.range_history(prefix=prefix, start=start, end=end, since=since, until=until, limit=most)
+
+        listing = Listing(read, limit, lambda change: len(change.record.value) if change.record else 0)
+        if target.json:
+            await listing.print_json("changes", _fields)
+            return
+        async for changes, continues in listing.parts():
+            if key is None:
+                _print_range([change for change in changes if isinstance(change, TimedChange)], continues)
+            else:
+                headings = (">REVISION", "TYPE", ">VERSION", "VALUE")
+                empty = f"no changes of {readable(key)} are retained"
+                print_table(headings, map(_cells, changes), empty=empty, continues=continues)
+    if listing.more:
         note("older changes follow; raise --limit" + (", or use --until" if key is None else ""))
 
 
@@ -90,7 +87,7 @@ def _cells(change: Change) -> tuple[str, ...]:
     return str(change.revision), "put", str(change.record.version), value
 
 
-def _print_range(changes: list[TimedChange]) -> None:
+def _print_range(changes: list[TimedChange], continues: bool) -> None:
     keys = [readable(change.key) for change in changes]
     width = max(20, columns() - 48 - max(map(len, keys), default=0))
     rows = [
@@ -103,4 +100,9 @@ def _print_range(changes: list[TimedChange]) -> None:
         )
         for change, key in zip(changes, keys, strict=True)
     ]
-    print_table(("TIME", ">REVISION", "TYPE", "KEY", "VALUE"), rows, empty="no changes of the range are retained")
+    print_table(
+        ("TIME", ">REVISION", "TYPE", "KEY", "VALUE"),
+        rows,
+        empty="no changes of the range are retained",
+        continues=continues,
+    )

@@ -5,16 +5,17 @@ Invariant: keys are escaped, so that one cannot control the terminal or take mor
 
 import shlex
 from datetime import datetime
+from functools import partial
+from typing import Any
 
 import click
 
-from kvstore.base.errors import KVError
 from kvstore.cli.keys.data import BYTES_HELP, KEY, TIME_HELP, at_option, consistent_option
+from kvstore.cli.listing import Listing, limit_option
 from kvstore.cli.records import field, readable, record, typed
-from kvstore.cli.render import note, print_json
+from kvstore.cli.render import note
 from kvstore.cli.target import Target, kvctl_command
-from kvstore.operations.folders import Folder
-from kvstore.remote import failure
+from kvstore.operations.folders import Child, Folder
 
 
 @click.command(
@@ -24,13 +25,7 @@ from kvstore.remote import failure
 @click.argument("prefix", type=KEY, default="")
 @click.option("--delimiter", type=KEY, default="/", show_default=True, help="What ends the name of a folder.")
 @click.option("--after", type=KEY, metavar="KEY", help="Continue after this key or folder.")
-@click.option(
-    "--limit",
-    type=click.IntRange(1, 1_000_000),
-    default=1_000,
-    show_default=True,
-    help="Maximum number of keys and folders.",
-)
+@limit_option("keys and folders", 1_000)
 @click.option("--reverse", is_flag=True, help="List in descending order.")
 @at_option
 @consistent_option
@@ -40,7 +35,7 @@ async def ls(
     prefix: bytes,
     delimiter: bytes,
     after: bytes | None,
-    limit: int,
+    limit: int | None,
     reverse: bool,
     at: datetime | None,
     consistent: bool,
@@ -50,30 +45,33 @@ async def ls(
     Keys that contain the delimiter after the prefix are shown as one folder, which ends with the delimiter. The keys in
     a folder are skipped, so its size does not matter. To look inside, give the folder as the prefix.
     """
+    folders: list[dict[str, str]] = []
+
+    def fields(child: Child) -> dict[str, Any] | None:
+        if isinstance(child, Folder):
+            folders.append(field("key", child.key))
+            return None
+        return record(child.key, child, value=False)
+
     async with target.client() as client:
-        try:
-            found = client.children(
-                prefix,
-                delimiter=delimiter,
-                after=after,
-                limit=limit + 1,
-                reverse=reverse,
-                keys_only=True,
-                at=at,
-                consistent=consistent,
-            )
-            children = [child async for child in found]
-        except KVError as error:
-            raise failure.from_error(error, reading=True) from None
-    more = len(children) > limit
-    del children[limit:]
-    if target.json:
-        items = [record(child.key, child, value=False) for child in children if not isinstance(child, Folder)]
-        folders = [field("key", child.key) for child in children if isinstance(child, Folder)]
-        print_json({"items": items, "folders": folders, "more": more})
-    elif not children:
+        read = partial(
+            client.children,
+            prefix,
+            delimiter=delimiter,
+            after=after,
+            reverse=reverse,
+            keys_only=True,
+            at=at,
+            consistent=consistent,
+        )
+        listing = Listing[Child](lambda most: read(limit=most), limit)
+        if target.json:
+            await listing.print_json("items", fields, {"folders": folders})
+            return
+        async for children, _ in listing.parts():
+            if children:
+                click.echo("\n".join(readable(child.key) for child in children))
+    if listing.last is None:
         note("no keys found")
-    else:
-        click.echo("\n".join(readable(child.key) for child in children))
-        if more:
-            note(f"more follow; raise --limit, or continue with --after {shlex.quote(typed(children[-1].key))}")
+    elif listing.more:
+        note(f"more follow; raise --limit, or continue with --after {shlex.quote(typed(listing.last.key))}")

@@ -41,7 +41,9 @@ CONFIRM_SECONDS = 3.0
 @click.argument("key", type=KEY, required=False)
 @range_options
 @click.option("--resume", metavar="TOKEN", help="Continue after this token, from a watch of the same keys.")
-@click.option("--initial", is_flag=True, help="First list the current keys.")
+@click.option(
+    "--initial", is_flag=True, help="First list the current keys, unless --resume continues an earlier watch."
+)
 @click.option("--previous", is_flag=True, help="Include the value before each change.")
 @click.option("--progress", is_flag=True, help="Also print fresh tokens while nothing changes.")
 @click.option("--limit", type=click.IntRange(min=1), metavar="N", help="Exit after N events, not counting progress.")
