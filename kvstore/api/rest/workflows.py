@@ -11,7 +11,7 @@ from aiohttp import web
 from msgspec import UNSET
 from msgspec.structs import replace
 
-from kvstore.api.http.encoding import document
+from kvstore.api.http.encoding import Format, document, format_of
 from kvstore.api.http.identity import caller_of
 from kvstore.api.rest.arguments import (
     decode_percent,
@@ -43,7 +43,8 @@ class WorkflowEndpoint(RunRequests):
 
     async def show(self, request: web.Request) -> web.Response:
         store, _ = self._begin(request, "read")
-        return document(request, await detail_document(store, _run_id(request)))
+        digits = format_of(request) is Format.JSON
+        return document(request, await detail_document(store, _run_id(request), digits=digits))
 
     async def published(self, request: web.Request) -> web.Response:
         store, _ = self._begin(request, "read")
