@@ -18,6 +18,7 @@ from kvstore.api.etcd import messages as pb
 from kvstore.client import Client
 
 WAVE = 256  # callers of a batched load
+SCANNED_KEYS = 10
 TXN_PUTS = 128
 FILL_KEYS = 1_024  # at once
 NEW_VALUE = VALUE[::-1]
@@ -94,6 +95,14 @@ async def _gets(target: Target) -> Work:
         _expect(await target.kv.get(next(target.keys)) == VALUE, "a get returned the wrong value")
 
     return Work(get)
+
+
+async def _scans(target: Target) -> Work:
+    async def scan() -> None:
+        items = [item async for item in target.kv.scan(start=key_of(0), end=key_of(SCANNED_KEYS))]
+        _expect(len(items) == SCANNED_KEYS, "a scan returned the wrong keys")
+
+    return Work(scan)
 
 
 async def _puts(target: Target) -> Work:
@@ -177,6 +186,7 @@ LOADS = {
     for load in (  # those with equal `shards` share a cluster, in this order
         Load("flushed get", _gets, 8, WAVE, warm_up_waves=1),
         Load("lone get", _gets, 32),
+        Load("lone scan", _scans, 32, caller_row="lone scan: library"),
         Load("batched put", _puts, 20, WAVE, flush_row="batched put: flush"),  # enough for a flush to write a run
         Load("lone put", _puts, 32),
         Load("lone etcd get", _etcd_gets, 32),

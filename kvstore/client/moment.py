@@ -124,7 +124,6 @@ class MomentReader[T](Reader[T]):
         self._moment: Moment | None = None
 
     async def _read(self) -> list[T]:
-        scan = self._walk.request()
         if self._moment is None:
             page = await self._read_page(self._walk.request())
             if page.cursor is None:
@@ -132,12 +131,12 @@ class MomentReader[T](Reader[T]):
             ahead = copy(self._walk)
             found = ahead.take(page)
             if ahead.more:
-                self._moment = Moment(self._opened(), scan, self._timeout)
+                self._moment = Moment(self._opened(), self._walk.request(), self._timeout)
                 if not await self._moment.fix(page):
                     return []
             self._walk = ahead
             return found
-        found = self._walk.take(await self._moment.read(scan, keys_only=self._keys_only))
+        found = self._walk.take(await self._moment.read(self._walk.request(), keys_only=self._keys_only))
         if not self._walk.more:
             await self._moment.close()
         return found
