@@ -14,7 +14,6 @@ import pytest
 from kvstore.base.errors import Compacted, Overloaded, Timeout, Unavailable
 from kvstore.cli.durations import parse_time
 from kvstore.client import Client
-from kvstore.client.snapshot import HistoryPin
 from kvstore.recipes import Election, Lock, Queue
 from kvstore.rewind.plan import RewindPlan, Selection, State, Write, Writes, decide
 from kvstore.rewind.run import Rewind
@@ -105,7 +104,7 @@ def test_rewind_revives_overwrites_and_deletes_with_ordinary_writes(keyspace, op
     damaged = contents(kv)
 
     preview = space.rewind(to, "--dry-run").stdout
-    assert f"to {to}" in preview and "each shard has its own moment" in preview
+    assert f"to {to}" in preview and "source: the shards' history" in preview
     assert "revive 3 keys\n    a/empty\n    a/gone\n    a/\\xff\\x1b[2J\noverwrite 1 key\n    a/changed\n" in preview
     assert "delete 1 key\n    a/new\nunchanged: 1 key" in preview
     assert "--yes" in space.rewind(to, exit_code=2).stderr
@@ -269,12 +268,44 @@ def test_it_warns_if_it_cannot_keep_the_history(keyspace, monkeypatch):
     to = moment()
     space.kv.delete("a/1")
 
-    async def refuse(_):
-        raise Unavailable("a member is too old")
+    def refuse(*_, **__):
+        raise Unavailable("no pin is free")
 
-    monkeypatch.setattr(HistoryPin, "__aenter__", refuse)
-    assert "may expire during the preview: a member is too old" in space.rewind(to, "--yes").stderr
+    monkeypatch.setattr(Client, "keep_history", refuse)
+    assert "may expire during the preview: no pin is free" in space.rewind(to, "--yes").stderr
     assert space.kv.get("a/1") == b"1"
+
+
+def test_a_time_that_may_divide_a_transaction_is_refused(keyspace):
+    space = keyspace()
+    space.kv.put_many({"a/1": "100", "a/2": "100"})
+    space.ctl("shards", "split", "--keyspace", space.name, "--at", "a/2")
+    to = moment()
+    space.kv.batch().put("a/1", "0").put("a/2", "200").commit()
+    refusal = space.rewind(to, "--yes", exit_code=1).stderr
+    assert "--from" in refusal and "--no-consistent" in refusal
+    assert contents(space.kv) == {b"a/1": b"0", b"a/2": b"200"}
+    for command in ("scan", "ls"):
+        read = command, "--keyspace", space.name, "--at", to
+        assert "only some shards" in space.ctl(*read, exit_code=1).stderr
+        assert "a/" in space.ctl(*read, "--no-consistent").stdout
+    assert space.json(to, "--yes", "--no-consistent")["overwritten"] == 2
+
+
+def test_a_transaction_during_the_preview_is_not_undone_in_part(keyspace, monkeypatch):
+    space = keyspace()
+    space.kv.put_many({"a/1": "100", "a/2": "100"})
+    space.ctl("shards", "split", "--keyspace", space.name, "--at", "a/2")
+    to, add = moment(), RewindPlan._add
+
+    async def beside_a_transfer(plan, then, now):
+        if then.key == b"a/1":
+            await asyncio.to_thread(space.kv.batch().put("a/1", "0").put("a/2", "200").commit)
+        await add(plan, then, now)
+
+    monkeypatch.setattr(RewindPlan, "_add", beside_a_transfer)
+    space.rewind(to, "--yes")
+    assert contents(space.kv) == {b"a/1": b"0", b"a/2": b"200"}
 
 
 def test_a_rerun_finishes_after_an_unknown_outcome(keyspace, monkeypatch):

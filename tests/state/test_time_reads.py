@@ -105,7 +105,7 @@ async def test_times_that_cannot_be_read():
     left, right = space.shards
     space.do(left, Put(0, b"a", b"1"))
     before = space.stamp + 1
-    position = await resolve(space.asking, b"", b"", before)
+    position = await resolve(space.asking, b"", b"", before, consistent=False)
     with pytest.raises(Invalid, match=r"in the future.*oldest readable time"):
         await space.scan(space.stamp + 10)
     space.do(right, Restore(0, b"d", 1, [Item(b"d", b"restored", 1, 1, 1)]))

@@ -49,7 +49,9 @@ class Timed(Keyspace):
 
     async def scan(self, time_ms, start=b"", end=b"", between=lambda: None):
         found = []
-        for cursor, last, revision in (await resolve(self.asking, start, end, time_ms)).within(start, end):
+        for cursor, last, revision in (await resolve(self.asking, start, end, time_ms, consistent=False)).within(
+            start, end
+        ):
             rest = cursor
             while rest is not None and (not last or rest < last):
                 between()
