@@ -8,6 +8,7 @@ import pytest
 from kvstore.client import Client, Delete, Get, Invalid, Put
 from kvstore.recipes import Lock, Queue, Registry
 from kvstore.testing import ThreadedCluster
+from kvstore.workflows import Workflows
 
 WRITES = {
     "put": lambda kv: kv.put("a", "2"),
@@ -135,13 +136,17 @@ def test_a_queue_joins_the_transactions_of_any_client_of_its_keyspace(cluster, k
     assert (mail.counts().ready, Queue(kv, "new").counts().ready) == (2, 1)
 
 
-def test_a_queue_refuses_a_transaction_of_another_keyspace_or_cluster(cluster, kv):
+def test_a_queue_or_a_run_refuses_a_transaction_of_another_keyspace_or_cluster(cluster, kv):
     mail = Queue(kv, "mail")
     mail.enqueue("hello")
     message = mail.claim(timeout=30)
     with ThreadedCluster(nodes=1) as elsewhere:
         for connect in (lambda: cluster.sync_client(keyspace="other", timeout=30), elsewhere.sync_client):
-            for function in (lambda txn: mail.enqueue("x", txn=txn), lambda txn: mail.ack(message, txn=txn)):
+            for function in (
+                lambda txn: mail.enqueue("x", txn=txn),
+                lambda txn: mail.ack(message, txn=txn),
+                lambda txn: Workflows(kv).start_in(txn, "pay"),
+            ):
                 with connect() as foreign:
                     foreign.count(timeout=30)
                     with pytest.raises(Invalid, match="the transaction belongs to"):

@@ -39,11 +39,16 @@ async def txn(target: Target, file: BinaryIO, fence: Fence | None) -> None:
 
     If all conditions in "compare" hold, "then" is applied atomically. Otherwise "else" is, and the exit code is 4.
     """
+    from kvstore.client.features.conditional import send  # deferred, to keep startup fast
+
     if file.isatty():
         raise click.UsageError("name a FILE, or pipe the transaction to standard input")
     wanted = fenced(parse_txn(file.read(REQUEST_BYTES_MAX + 1)), fence)
     async with target.client() as client:
-        done = unfenced(await client._send_txn(wanted), fence)  # the document has its own way to name open ranges
+        # Not `client.txn`, which refuses the empty bounds that stand for this document's open ranges.
+        done = unfenced(await send(client._opened(), wanted, None), fence)
+    if not wanted.results:
+        done = ops.TxnDone(done.failed, [])  # within one shard, it has them anyway
     if target.json:
         print_json(finish(done_document(done)))
     elif wanted.results:
