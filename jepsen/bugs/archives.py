@@ -35,7 +35,7 @@ BUGS = (
             Edit("kvstore.state.recorder:Recorder.change_pin", "UNSETTLED", "self._executor.revision"),
             Edit(
                 "kvstore.service.shard_range:ShardRange.take",
-                "await self._lock_together(deadline)",
+                "await self.lock_together(deadline)",
                 "Position(sorted(pinned.items()), self._end)",
             ),
         ),
