@@ -70,7 +70,7 @@ async def test_the_next_call_of_a_session_releases_its_earlier_results():
     for _ in range(2):
         await outcomes(put_all(batcher, service.call()))
     first, second = service.calls
-    assert (first["session"], first["request"]) == (second["session"], second["request"])
+    assert (first["session"], first["keyed"], second["keyed"]) == (second["session"], False, False)
     assert max(first["seqs"]) < second["low"] == min(second["seqs"])
 
 
