@@ -74,11 +74,15 @@ async def send(submitter: Submitter, txn: Txn, timeout: float | None, *, began: 
             if isinstance(part, LeasedPut):
                 keys.append(home_key(part.lease))
     shape = KeySet(keys, ends, began)
+    if txn.otherwise:
+        shape.may_repeat, sent_at = True, submitter.loop.time()
     try:
-        if txn.otherwise:
-            result = await _send_repeatable(submitter, txn, shape, timeout)
-        else:
+        try:
             result = await submitter.submit(txn, keys[0], MUTATION, shape, timeout)
+        except DiskFull as refusal:
+            if not shape.may_repeat:
+                raise
+            result = await _after_refusal(submitter, txn, shape, sent_at + submitter.seconds(timeout), refusal)
     except KVError as error:
         if not error.definite and all(isinstance(one, (Get, Scan)) for one in (*txn.then, *txn.otherwise)):
             raise Unavailable("the read-only transaction got no response in time", definite=True) from error
@@ -88,21 +92,16 @@ async def send(submitter: Submitter, txn: Txn, timeout: float | None, *, began: 
     return result
 
 
-async def _send_repeatable(submitter: Submitter, txn: Txn, shape: KeySet, timeout: float | None) -> object:
+async def _after_refusal(submitter: Submitter, txn: Txn, shape: KeySet, deadline: float, refusal: DiskFull) -> object:
     """A full store refuses a transaction for its `then`. Before waiting for room, learn whether that would apply."""
-    key, deadline = shape.keys[0], submitter.deadline(timeout)
-    shape.may_repeat = True
-    try:
-        return await submitter.submit(txn, key, MUTATION, shape, timeout)
-    except DiskFull as error:
-        shape.may_repeat = False
-        if (check := only_otherwise(txn)) is not None and (left := deadline - submitter.loop.time()) > 0:
-            with suppress(Timeout):  # of the check, which changes nothing
-                done = await submitter.submit(check, key, MUTATION, shape, left)
-                if type(done) is TxnDone and done.failed is not None:
-                    return done
-        if (left := deadline - submitter.loop.time()) <= error.retry_after_ms / 1_000:
-            raise
+    key, shape.may_repeat = shape.keys[0], False
+    if (check := only_otherwise(txn)) is not None and (left := deadline - submitter.loop.time()) > 0:
+        with suppress(Timeout):  # of the check, which changes nothing
+            done = await submitter.submit(check, key, MUTATION, shape, left)
+            if type(done) is TxnDone and done.failed is not None:
+                return done
+    if (left := deadline - submitter.loop.time()) <= refusal.retry_after_ms / 1_000:
+        raise refusal
     return await submitter.submit(txn, key, MUTATION, shape, left)
 
 
