@@ -344,8 +344,28 @@ async def test_a_grant_on_runs_gives_their_buttons_and_a_double_click_is_one(sta
     assert (await runs.describe_schedule("nightly")).paused
 
 
+async def test_a_signal_without_an_answer_is_delivered_once(staging, visit):
+    runs = Workflows(staging)
+    await runs.start("approval", id="r2", delay=3_600)
+    page = await visit("workflows", "ops", run="r2")
+
+    async def lose_the_answer(route):
+        await route.fetch()
+        await route.abort()
+
+    await page.route("**/signal", lose_the_answer)
+    await page.fill("#run-signal-name", "go")
+    await page.click("#run-signal button")
+    await says(page, "#run-feedback", "the outcome is unknown. The page shows")
+    await page.unroute("**/signal")
+    await page.reload()
+    await page.click("#run-signal button")
+    await says(page, "#run-feedback", "Signal sent")
+    assert len((await runs.describe("r2")).signals) == 1
+
+
 async def test_a_runs_numbers_keep_their_digits(api, visit):
-    numbers = ["1.0", "-0.0", str(2**64 - 1), "1e300"]
+    numbers = ["1234567890.123456789", "1.0", "-0.0", str(2**64 - 1), "1e300"]
     body = f'{{"name": "pay", "id": "digits", "input": {{"2": [{",".join(numbers)}], "1": null}}}}'
     headers = {"Content-Type": "application/json"}
     assert await api.status("root", "POST", "/v1/workflows/default", data=body, headers=headers) == 201

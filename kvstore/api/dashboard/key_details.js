@@ -95,10 +95,10 @@ function showChosen() {
   const shard = cluster.shards.find((one) => keyspaceName(one.keyspace) === keyspace && holds(one, key));
   byId("key-details").hidden = !record;
   byId("ttl").hidden = !exists;
-  fill(byId("current"), JSON.stringify([keyspace, key, exists, record?.mod_revision, form, shard?.id, shard?.leader]), () => {
+  fill(byId("current"), JSON.stringify([keyspace, key, exists, record?.mod_revision, form, !record && problem, shard?.id, shard?.leader]), () => {
     if (exists) return showValue(chosen, shard);
     const absent = record?.mod_revision ? "was deleted or has expired" : "does not exist";
-    return [el("p", { class: "empty" }, !chosen ? "Select a key to see its value." : record ? `${keyText(key)} ${absent}.` : "Loading…")];
+    return [el("p", { class: "empty" }, !chosen ? "Select a key to see its value." : record ? `${keyText(key)} ${absent}.` : problem ? keyText(key) : "Loading…")];
   });
   byId("actions").hidden = !exists || !mayEdit(keyspace, key);
   setText(byId("key-feedback"), [notice, problem && `Cannot read the key: ${problem}.`].filter(Boolean).join(" "));

@@ -6,8 +6,7 @@ const signalDraftId = (path) => JSON.stringify(["signal", path]);
 async function writeInView(path, status, request, describe) {
   const report = (text) => { if (runs.path === path) setText(status, text); };
   const outcome = await write(request, report), { answer, refusal } = outcome;
-  const advice = request.id ? "Sending it again applies it at most once." : "The page shows the result once the node answers.";
-  report(answer ? describe(answer) : refusal?.message ?? `No answer, so the outcome is unknown. ${advice}`);
+  report(answer ? describe(answer) : refusal?.message ?? "No answer, so the outcome is unknown. The page shows it once the node answers.");
   stopPollingRuns(); // the next refresh starts at once
   return outcome;
 }
@@ -15,7 +14,7 @@ const writeToRun = (path, action, request, describe) => writeInView(path, byId("
 
 async function cancelRun(path) {
   if (!(await confirmed("Cancel run", runs.query.run, runs.query.keyspace))) return;
-  await writeToRun(path, "cancel", {}, (done) => (done.cancel_requested ? "Cancellation requested." : "The run has already finished."));
+  await writeToRun(path, "cancel", { id: randomId() }, (done) => (done.cancel_requested ? "Cancellation requested." : "The run has already finished."));
 }
 
 /* A signal keeps its id until it is changed or known to have arrived, so that sending it again delivers it once. */
