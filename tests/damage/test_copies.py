@@ -60,8 +60,8 @@ def first_source(cluster, shard):
     return next(name for name in cluster.nodes if cluster.address(name) == address)
 
 
-def backed_up(endpoints, keyspace, folder):
-    Kvctl(endpoints)("backup", str(folder), "--only", keyspace)
+def backed_up(endpoints, keyspace, folder, exit_code=0):
+    Kvctl(endpoints)("backup", str(folder), "--only", keyspace, exit_code=exit_code)
     files = open_backup(folder)
     return {item.key: item.value for piece in manifest.read(files).pieces for item in records_of(files, piece.file)}
 
@@ -76,7 +76,7 @@ def test_a_backup_is_complete(cluster, filled, tmp_path, monkeypatch, key, snaps
 
         monkeypatch.setattr(BackupSnapshots, "_take", refused)
     with Damage(cluster, first_source(cluster, shard), shard, data[key][-24:]):
-        assert backed_up(endpoints_of(cluster), keyspace, tmp_path / "backup") == data
+        assert backed_up(endpoints_of(cluster), keyspace, tmp_path / "backup", 0 if snapshot else 1) == data
 
 
 def test_a_backup_that_can_reach_only_the_damaged_node_is_complete(cluster, filled, tmp_path, monkeypatch):

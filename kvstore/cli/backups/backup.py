@@ -40,7 +40,7 @@ from kvstore.system.threads import in_daemon_thread
 RATE_MIB = 14.0  # higher rates raise client latency on a small cluster
 SHOWN_MAX = 20  # problems that are printed
 RESUME_HINT = "completed pieces are kept: run the command again with --resume"
-REPEAT_HINT = "it can be restored; for one moment, back up to a new location with a higher --rate"
+REPEAT_HINT = "it can be restored; take another at a new location, with a higher --rate if its snapshot was lost"
 NICENESS = 10  # checksums and compression must not starve a node on the same machine
 
 
