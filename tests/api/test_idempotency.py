@@ -5,6 +5,7 @@ import re
 import secrets
 from contextlib import asynccontextmanager
 
+import aiohttp
 import pytest
 import pytest_asyncio
 from msgspec.structs import replace
@@ -18,7 +19,7 @@ from kvstore.runs.records import Run, decode, encode
 from kvstore.state.maintenance import TrimResults
 from kvstore.state.sessions import SLICE_MS
 from kvstore.workflows import Worker, step, workflow
-from tests.service.secured import secured, token
+from tests.service.secured import Secured, secured, token
 
 pytestmark = [pytest.mark.medium, pytest.mark.asyncio(loop_scope="module")]
 
@@ -99,15 +100,15 @@ async def until(condition):
             await asyncio.sleep(0.01)
 
 
-async def drop_results(api):
+async def drop_results(api, shards=slice(None)):
     """As a leader does whose node is short of memory."""
     await until(lambda: not any(one.state.locks.meta for one in replicas(api)))
     before = max(one.stamp_now() for one in replicas(api)) + SLICE_MS
     await until(lambda: all(one.stamp_now() > before + SLICE_MS for one in replicas(api)))
-    for replica in replicas(api):
+    for replica in replicas(api)[shards]:
         replica.maintainer.stage(replica.state, TrimResults(before, 0))
         api.node.host.mark(replica)
-    await until(lambda: all(one.state.floor >= before - SLICE_MS for one in replicas(api)))
+    await until(lambda: all(one.state.floor >= before - SLICE_MS for one in replicas(api)[shards]))
 
 
 @asynccontextmanager
@@ -175,6 +176,17 @@ async def test_a_retry_gets_the_first_result_or_410(api, operation, path, body):
     status, problem = await call(api, *request)
     assert (status, problem["code"], problem["outcome"]) == (410, "SESSION_EXPIRED", "unknown")
     assert revisions(api) == before
+
+
+async def test_a_range_delete_repeats_no_page_whose_result_was_dropped(api):
+    request, keys = ("DELETE", "/v1/kv/default?start=l&end=n", None, "pages"), {"left": "1", "mid": "1"}
+    await api.kv.put_many(keys)
+    assert (await call(api, *request))[1]["deleted"] == 2
+    await api.kv.put_many(keys)
+    before = revisions(api)
+    await drop_results(api, shards=slice(1, None))
+    status, problem = await call(api, *request)
+    assert (status, problem["outcome"], revisions(api)) == (410, "unknown", before)
 
 
 @pytest.mark.parametrize("operation", KEYED_RUNS)
@@ -247,6 +259,9 @@ async def test_at_a_limit_a_retry_gets_its_first_outcome(api, limit, monkeypatch
         assert [(await call(api, *one))[0] for one in runs] == [200] * len(runs)
         assert (await call(api, *runs[0][:3], "another key for the same id"))[0] == 200
         assert (await call(api, *dropped))[0] == 410
+        async with aiohttp.ClientSession() as http:  # a new connection, for the fast path
+            fresh = Secured(api.cluster, http)
+            assert [await call(fresh, *requests[0]), (await call(fresh, *dropped))[0]] == [firsts[0], 410]
         for method, path, body, key in (requests[0], requests[-1], requests[7]):
             status, problem = await call(api, method, path, body, f"new {key}")
             assert (status, problem["outcome"]) == (507, "failed")
