@@ -86,7 +86,7 @@ class Place:
         )
         self.environment.cluster_time = ClusterTime(self.environment.clock)
         self.core = SimpleNamespace(replicas={}, changed_routes={}, environment=self.environment)
-        self.host = SimpleNamespace(core=self.core, leads=lambda shard: False)
+        self.host = SimpleNamespace(core=self.core, environment=self.environment, leads=lambda shard: False)
 
     def router(self, script: Script, *known: Route) -> ShardRouter:
         shard_map = ShardMap(cast(HostCore, self.core))
