@@ -18,7 +18,7 @@ BUGS = (
             Edit(
                 "kvstore.service.tenants:Tenants._limit_rate",
                 'self._charge_beside(self._renewals, keyspace, count, allowance, "renewals")',
-                "self._charge(keyspace, count, limit, meter)",
+                "self._charge(keyspace, max(count, limit), limit, meter)",  # as bulk work
             ),
         ),
         world=_beside("over_limit"),

@@ -377,7 +377,7 @@ async def test_low_advances_past_finished_requests() -> None:
 @pytest.mark.parametrize("seed", range(5))
 @simulated
 async def test_put_many_stores_the_puts_of_a_key_in_order_whatever_is_retried(seed, monkeypatch) -> None:
-    monkeypatch.setattr("kvstore.client.dispatch.submitter.MANY_WINDOW", 16)
+    monkeypatch.setattr("kvstore.client.dispatch.many.MANY_WINDOW", 16)
     cluster, rng = Cluster(), random.Random(seed)
     cluster.limits = dataclasses.replace(cluster.limits, frame_operations_max=3)
     items = [(b"k%d" % rng.choice((0, 1, 2, number)), b"%d" % number) for number in range(200)]

@@ -122,7 +122,8 @@ def test_a_rate_limit_and_a_quota_hold_them_back(cluster, ctl):
     with GrpcClient(cluster.etcd_address("n2")) as client:
         ctl("keyspaces", "set", "etcd", "--rate-limit", "10")
         client.call("Txn", **fullest_txn())
-        assert refusal(client, "Put", key=b"next") == errors.TOO_MANY_REQUESTS
+        assert refusal(client, "Txn", **fullest_txn()) == errors.TOO_MANY_REQUESTS
+        client.call("Put", key=b"next")
         ctl("keyspaces", "set", "etcd", "--rate-limit", "0", "--quota", "1MiB")
         eventually(lambda: refusal(client, "Put", key=b"next") == errors.NO_SPACE)
         assert refusal(client, "Txn", **fullest_txn()) == errors.NO_SPACE

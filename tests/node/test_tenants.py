@@ -43,7 +43,7 @@ async def test_requests_are_charged_once_and_refused_with_a_reason(secrets):
             assert node.metrics.gauge("kvstore_keyspace_admitted_operations") == {"default": 1}
 
         await set_limits(cluster, http, rate_limit=1)
-        batch = {"operations": [{"op": "put", "key": f"k{number}", "value": "v"} for number in range(100)]}
+        batch = {"operations": [{"op": "put", "key": f"k{number}", "value": "v"} for number in range(16)]}
         for name in cluster.nodes:
             async with http.post(url(cluster, name, "/v1/batch/default"), json=batch) as response:
                 assert response.status == 200

@@ -5,18 +5,17 @@ Invariant: nothing is queued unless the caller is in the process and on the even
 
 import asyncio
 from collections import deque
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterator
 from typing import Any
 
-from kvstore.base.errors import Invalid, KVError, Unavailable
+from kvstore.base.errors import Invalid, Unavailable
 from kvstore.base.limits import MIB
 from kvstore.client.answers import StaleRead, outcome_of, unexpected
-from kvstore.client.batch import check_size
 from kvstore.client.dispatch.dispatcher import StaleAnswer
 from kvstore.client.dispatch.pending import MUTATION, Pending, Shape
 from kvstore.client.dispatch.runtime import Runtime
 from kvstore.client.features.transact_starts import Starts
-from kvstore.operations import Found, Get, Mutation, Put, ReadOperation, Txn, check_key
+from kvstore.operations import Found, Get, Mutation, Put, ReadOperation, Txn
 from kvstore.operations.claims import extends_claim
 from kvstore.operations.traits import RENEWALS
 from kvstore.operations.turns import Turns
@@ -119,41 +118,6 @@ class Submitter:
             self._resume = asyncio.Event()
             self.loop.call_later(seconds, self._resume.set)
         await self._resume.wait()
-
-    def submit_checked(self, operation: Put | Get, key: bytes, mode: int, timeout: float | None) -> asyncio.Future[Any]:
-        """For the *_many calls: a validation error becomes this operation's result."""
-        try:
-            check_key(key)
-            if isinstance(operation, Put):
-                check_size(operation.value, self.dispatcher.value_bytes_max)
-                return self.change(operation, key, timeout)
-            if mode == LINEARIZABLE:
-                return self.get(key, timeout)
-            return self.submit(operation, key, mode, None, timeout)
-        except KVError as error:
-            future: asyncio.Future[Any] = self.loop.create_future()
-            future.set_exception(error)
-            return future
-
-    def put_each(self, puts: Iterable[Put], timeout: float | None) -> Iterator[tuple[asyncio.Future[Any], int]]:
-        """Submit puts for `many`.
-
-        Invariant: no two of them with the same key are in flight, because a retry could reorder them.
-        """
-        latest: dict[bytes, asyncio.Future[Any]] = {}
-        for put in puts:
-            if (earlier := latest.get(put.key)) is None or earlier.done():
-                future = self.submit_checked(put, put.key, MUTATION, timeout)
-            else:
-                future = self.loop.create_task(self._put_after(earlier, put, timeout))
-            latest[put.key] = future
-            if len(latest) > 2 * MANY_WINDOW:
-                latest = {key: one for key, one in latest.items() if not one.done()}
-            yield future, len(put.value)
-
-    async def _put_after(self, earlier: asyncio.Future[Any], put: Put, timeout: float | None) -> Any:
-        await asyncio.wait([earlier])  # unlike `await`, it does not pass a cancellation down the whole chain
-        return await self.submit_checked(put, put.key, MUTATION, timeout)
 
     async def many(self, submitting: Iterator[tuple[asyncio.Future[Any], int]]) -> list[Any]:
         """Collect the results and errors of reads that share one deadline, with a bounded number in flight."""
