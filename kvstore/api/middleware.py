@@ -14,14 +14,17 @@ from aiohttp.typedefs import Handler, Middleware
 
 from kvstore.api.access import AccessControl
 from kvstore.api.http.browser_guard import BrowserGuard
-from kvstore.api.http.connection import charge_response
+from kvstore.api.http.connection import charge_response, read_again
 from kvstore.api.http.in_flight import InFlight
 from kvstore.api.http.problems import ProblemResponse, internal_problem, problem, problem_of
 from kvstore.api.idempotency import check_key
-from kvstore.api.rest.arguments import IDEMPOTENCY_HEADER
+from kvstore.api.rest.arguments import IDEMPOTENCY_HEADER, timeout_of
 from kvstore.api.rest.conditions import refuse_unsupported
 from kvstore.base.errors import CODES, Code, KVError, StorageFault
+from kvstore.base.limits import Limits
+from kvstore.base.memory import UNMETERED_BYTES
 from kvstore.base.metrics import Metrics
+from kvstore.base.waiting_reads import NoRoom
 
 logger = logging.getLogger(__name__)
 
@@ -47,6 +50,18 @@ def edge(
         with in_flight.counted(request):
             return await respond(request, handler)
 
+    async def again(request: web.Request, handler: Handler, size: int, spent: float) -> web.StreamResponse:
+        """Repeat a GET once there is memory for its response."""
+
+        async def attempt() -> web.StreamResponse:
+            response = await (handler(request) if access is None else access.handle(request, handler))
+            _charge(request, response)
+            return response
+
+        query = {name: text.encode() for name, text in request.query.items() if name == "timeout_ms"}
+        seconds = timeout_of(request, query, Limits()) / 1_000 - spent
+        return await read_again(request.transport, request.match_info["keyspace"], size, seconds, attempt)
+
     async def respond(request: web.Request, handler: Handler) -> web.StreamResponse:
         started = now()
         try:
@@ -56,12 +71,15 @@ def edge(
                 check_key(request)
             preflight = guard.preflight(request)
             if preflight is None:
-                response = await (handler(request) if access is None else access.handle(request, handler))
-                if type(response) is web.Response and type(body := response.body) is bytes:
-                    keyspace = request.match_info.get("keyspace", "")
-                    charge_response(
-                        request.transport, keyspace, len(body), read=bool(keyspace) and request.method == "GET"
-                    )
+                dropped = 0
+                try:
+                    response = await (handler(request) if access is None else access.handle(request, handler))
+                    _charge(request, response)
+                except NoRoom as no_room:
+                    dropped = no_room.size
+                    del response
+                if dropped:
+                    response = await again(request, handler, dropped, now() - started)
             else:
                 response = preflight
         except web.HTTPException as error:
@@ -86,6 +104,12 @@ def edge(
         return response
 
     return around
+
+
+def _charge(request: web.Request, response: web.StreamResponse) -> None:
+    if type(response) is web.Response and type(body := response.body) is bytes and len(body) > UNMETERED_BYTES:
+        keyspace = request.match_info.get("keyspace", "")
+        charge_response(request.transport, keyspace, len(body), read=bool(keyspace) and request.method == "GET")
 
 
 def problem_for(error: Exception, what: str, fatal: Fatal) -> ProblemResponse:

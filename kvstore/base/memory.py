@@ -15,9 +15,10 @@ from collections.abc import Callable
 from kvstore.base import documents, limits
 from kvstore.base.account import Account
 from kvstore.base.limits import GIB, KIB, MIB
-from kvstore.base.pool import Hold, Pool
+from kvstore.base.pool import BULK, SMALL, Hold, Pool
 from kvstore.base.stalled_readers import StalledReaders
 from kvstore.base.tls_buffers import TlsBuffers
+from kvstore.base.waiting_reads import WaitingReads
 
 BUDGET_BYTES_MIN = 256 * MIB
 BUDGET_BYTES_DEFAULT = 4 * GIB  # for an embedded node, and the most that `kvstore serve` chooses by itself
@@ -33,6 +34,10 @@ UNMETERED_BYTES = 64 * KIB  # a connection may buffer this much without a pool; 
 CONNECTION_BYTES = 32 * KIB  # what an idle stream or watch takes; a plain REST connection takes a third
 TLS_CONNECTION_BYTES = 80 * KIB
 BULK_RESPONSE_BYTES = 256 * KIB  # a larger response takes the bulk lane
+
+
+def response_lane(size: int) -> int:
+    return BULK if size > BULK_RESPONSE_BYTES else SMALL
 
 
 def connection_bytes(*, tls: bool) -> int:
@@ -97,6 +102,7 @@ class Memory:
         self.lasting_tls = TlsBuffers(shared(6 * percent, 16), self._is_short)
         """Likewise for the other client connections."""
         self.stalled = StalledReaders()  # those that hold a part of `responses`
+        self.reads = WaitingReads(self.responses, self.stalled, self.response_bytes_max)
         self._entries = Hold(self.entries, "")
 
     def _is_short(self, uncounted: int) -> bool:

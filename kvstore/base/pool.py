@@ -7,9 +7,10 @@ Invariant: an empty pool grants any amount up to its total, less what it has len
 
 import asyncio
 import sys
-from collections.abc import Hashable
+from collections import Counter
+from collections.abc import Callable, Hashable
+from contextlib import suppress
 from typing import Protocol
-from weakref import WeakValueDictionary
 
 # Lanes, by urgency. They are plain numbers because looking up an enum member costs as much as a call.
 BULK, BEGUN, SMALL, INTERNAL, RENEWAL, FINISHING = range(6)
@@ -34,6 +35,7 @@ class Pool:
         "_keyspace_max",
         "_queues",
         "_ratio",
+        "_waiters",
         "_waiting",
         "floor",
         "lender",
@@ -55,7 +57,8 @@ class Pool:
         self._ratio = ratio
         self._keyspace_max = keyspace_max or sys.maxsize
         self._held: dict[Hashable, int] = {}  # by keyspace; never 0
-        self._queues: WeakValueDictionary[Hashable, asyncio.Lock] = WeakValueDictionary()
+        self._queues: dict[Hashable, asyncio.Lock] = {}
+        self._waiters = Counter[Hashable]()  # in each queue
         self._waiting: list[asyncio.Event] = []  # the head of each queue
 
     def allows(self, keyspace: Hashable, amount: int = 1, lane: int = BULK) -> bool:
@@ -107,21 +110,37 @@ class Pool:
         pool = self.admit(keyspace, amount, lane)
         return None if pool is None else Hold(pool, keyspace, amount)
 
-    async def wait(self, keyspace: Hashable, seconds_max: float | None, amount: int = 1) -> Hold | None:
-        """Like `take`, but waits for room first. The callers of one keyspace are served in order."""
-        if keyspace not in self._queues and self.allows(keyspace, amount):
+    def has_queue(self, keyspace: Hashable) -> bool:
+        """Whether callers are in `wait`."""
+        return keyspace in self._waiters
+
+    async def wait(
+        self, keyspace: Hashable, seconds_max: float | None, amount: int = 1, look: Callable[[], float] | None = None
+    ) -> Hold | None:
+        """Like `take`, but waits for room first. The callers of one keyspace are served in order.
+
+        The first of them calls `look` while it finds no room. That returns the most seconds until its next call.
+        """
+        if keyspace not in self._waiters and self.allows(keyspace, amount):
             return Hold(self, keyspace, amount)
+        self._waiters[keyspace] += 1
         try:
             async with asyncio.timeout(seconds_max), self._queues.setdefault(keyspace, asyncio.Lock()):
                 while not self.allows(keyspace, amount):
                     self._waiting.append(released := asyncio.Event())
                     try:
-                        await released.wait()
+                        with suppress(TimeoutError):
+                            async with asyncio.timeout(None if look is None else look()):
+                                await released.wait()
                     finally:
                         self._waiting.remove(released)
         except TimeoutError:
             self.shed += 1
             return None
+        finally:
+            self._waiters[keyspace] -= 1
+            if not self._waiters[keyspace]:
+                del self._waiters[keyspace], self._queues[keyspace]
         return Hold(self, keyspace, amount)
 
 

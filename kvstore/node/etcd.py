@@ -102,7 +102,7 @@ class NodeEtcd:
         parts.admin.advertise_etcd(own)
         self.urls = EtcdUrls(config.name, own, parts.gossip, parts.peers, parts.admin.member_records)
         parts.admin.dispatcher.add(calls.etcd_urls.handled_by(self.urls.describe))
-        self.http2 = http2 = Http2Server(metrics, memory.responses, parts.slots, memory.lasting_tls)
+        self.http2 = http2 = Http2Server(metrics, memory.reads, parts.slots, memory.lasting_tls)
         batcher = Batcher(memory)
         self._exits.push_async_callback(batcher.close)
         self._exits.push_async_callback(parts.admin.renewal_backlog.close)

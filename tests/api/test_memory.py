@@ -1,7 +1,9 @@
 """Clients that do not read hold no more than their keyspace's share of the pools, and give it back when they leave."""
 
 import asyncio
+import math
 import socket
+import sys
 from contextlib import closing
 
 import pytest
@@ -9,12 +11,15 @@ import pytest
 from jepsen.sim.loop import simulated
 from kvstore.api.http.body import BodyReader
 from kvstore.api.http.connection import BoundedHandler
+from kvstore.api.rest.arguments import TIMEOUT_HEADER
 from kvstore.api.stream.input_gate import InputGate
 from kvstore.api.stream.socket import STREAMS
+from kvstore.base import stalled_readers
 from kvstore.base.errors import Code
 from kvstore.base.limits import MIB
 from kvstore.base.memory import BUDGET_BYTES_MIN, Memory
 from kvstore.base.pool import Hold, Pool
+from kvstore.base.waiting_reads import UNREAD_REPLIES
 from kvstore.operations import Found
 from kvstore.testing.polling import until
 from kvstore.wire.stream import Refused, Results, encode
@@ -74,14 +79,16 @@ async def test_streams_stop_reading_while_waiting_input_fills_the_pool():
     assert memory.requests.used == 0
 
 
-@pytest.mark.parametrize("query", ["", "?timeout_ms=5000"], ids=["fast path", "handler"])
-async def test_unread_rest_responses_share_a_pool(start, query):
+@pytest.mark.parametrize("query", ["", "?consistency=linearizable"], ids=["fast path", "handler"])
+async def test_a_rest_read_waits_for_the_memory_that_unread_responses_hold(start, query, monkeypatch):
+    monkeypatch.setattr(stalled_readers, "IDLE_SECONDS", math.inf)
     memory = Memory(BUDGET_BYTES_MIN)
     api, pool, loop = await start(memory=memory), memory.responses, asyncio.get_running_loop()
     store(api.router, 8 * MIB)
 
-    async def status(key):
-        async with api.http.get(f"http://127.0.0.1:{api.port}/v1/kv/default/{key}{query}") as response:
+    async def status(key, timeout_ms=60_000):
+        url = f"http://127.0.0.1:{api.port}/v1/kv/default/{key}{query}"
+        async with api.http.get(url, headers={TIMEOUT_HEADER: str(timeout_ms)}) as response:
             await response.read()
             return response.status
 
@@ -96,8 +103,49 @@ async def test_unread_rest_responses_share_a_pool(start, query):
             )
             await until(lambda count=count: pool.used == count * 16 * MIB)
         pool.total = 60 * MIB
-        assert [await status("large"), await status("small")] == [429, 200]
+        assert [await status("large", timeout_ms=50), await status("small")] == [429, 200]
+        waiting = asyncio.gather(*[status("large") for _ in range(3)])
+        await until(lambda: memory.reads.awaited_bytes == 3 * 16 * MIB)
+        assert (pool.used, pool.shed, api.metrics.connections_cut) == (32 * MIB, 1, 0)
+        monkeypatch.setattr(stalled_readers, "IDLE_SECONDS", 0.5)
+        assert await waiting == [200] * 3
+        assert api.metrics.connections_cut
     await until(lambda: pool.used == 0)
+
+
+@simulated
+async def test_a_waiting_read_cuts_only_clients_that_hold_much_of_its_share_and_take_nothing():
+    memory, cut = Memory(BUDGET_BYTES_MIN), []
+    pool, now = memory.responses, asyncio.get_running_loop().time
+    for name, keyspace, size, progress in (
+        ("idle", "a", 8 * MIB, lambda: 0),
+        ("slow", "a", 8 * MIB, lambda: now() // 1.5),
+        ("paused watch", "a", 128 * 1_024, lambda: 0),
+        ("of another keyspace", "b", 4 * MIB, lambda: 0),
+    ):
+        memory.stalled.watch(Hold(pool, keyspace, size), lambda _, name=name: cut.append(name), progress)
+    began = now()
+    assert await memory.reads.again("a", MIB, 5, lambda: asyncio.sleep(0, "read")) == "read"
+    assert (cut, now() - began) == (["idle"], pytest.approx(stalled_readers.IDLE_SECONDS, abs=0.6))
+    with Hold(pool, "", 7 * MIB):  # now the whole pool is short
+        await memory.reads.again("a", 17 * MIB, 5, lambda: asyncio.sleep(0))
+    assert cut == ["idle", "of another keyspace"]
+
+
+def test_a_forwarded_read_learns_that_the_node_lacks_memory():
+    memory = Memory(BUDGET_BYTES_MIN)
+    with Hold(memory.responses, 2, memory.responses.total // 2 + MIB):
+        assert reader(memory, 2, b"large").one(Refused).reason == UNREAD_REPLIES
+
+
+async def test_an_idle_connection_keeps_no_large_response(start):
+    api = await start()
+    store(api.router, MIB)
+    value = api.router.state.data[b"large"].value
+    references = sys.getrefcount(value)
+    async with api.http.get(f"http://127.0.0.1:{api.port}/v1/kv/default/large?timeout_ms=5000") as response:
+        assert await response.read() == value
+    await until(lambda: sys.getrefcount(value) == references)
 
 
 def long_poll(api):

@@ -19,6 +19,8 @@ from kvstore.base.long_work import LongWork
 from kvstore.base.memory import Memory
 from kvstore.base.metrics import Metrics
 from kvstore.base.pool import Pool
+from kvstore.base.stalled_readers import StalledReaders
+from kvstore.base.waiting_reads import WaitingReads
 from kvstore.testing.polling import until
 
 
@@ -40,7 +42,8 @@ class Server:
         self.metrics = Metrics(node="n", process=False)
         self.pool = Pool(GIB)
         slots = SimpleNamespace(release=self.clients.remove, claim_share=lambda *_: True)
-        self.http2 = http2.Http2Server(self.metrics, self.pool, slots, Memory().lasting_tls)
+        self.reads = WaitingReads(self.pool, StalledReaders(), 4 * MIB)
+        self.http2 = http2.Http2Server(self.metrics, self.reads, slots, Memory().lasting_tls)
         unary = {"/echo": self.echo, "/wait": self.wait, "/large": self.large, "/fail": self.fail}
         streaming = {"/chat": self.chat, "/deaf": self.wait, "/flood": self.flood}
         methods = {path: Method(path, (), pb.PutRequest, unary=one) for path, one in unary.items()}

@@ -118,8 +118,8 @@ def test_the_gateway_streams_large_responses_within_its_allowance(etcd_cluster, 
             assert json.load(response) == to_json(etcd.call("Range", **everything))
         take = Pool.take
         monkeypatch.setattr(Pool, "take", lambda *a: take(*a) if len(a) < 3 or a[2] < gateway.WHOLE_BYTES else None)
-        with pytest.raises(Refused) as dropped:
-            client.call("Range", **everything)
+        with pytest.raises(Refused) as dropped:  # a read would wait instead
+            client.call("Txn", success=[{"request_put": {"key": prefix + b"z"}}, {"request_range": everything}])
         assert dropped.value.code == Status.UNAVAILABLE
         with pytest.raises(Refused) as refused:
             client.call("Put", key=prefix, value=bytes(MIB))

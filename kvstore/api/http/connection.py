@@ -19,9 +19,10 @@ Invariant: a client that half-closes a plaintext connection gets the responses t
 import asyncio
 import logging
 import re
-from collections.abc import AsyncIterator, Callable, Mapping
+from collections.abc import AsyncIterator, Awaitable, Callable, Mapping
 from contextlib import asynccontextmanager, suppress
 from dataclasses import dataclass, field
+from functools import partial
 from typing import TYPE_CHECKING, Protocol, cast
 
 from aiohttp import StreamReader, web
@@ -32,13 +33,13 @@ from kvstore.api.http.refusal_pace import RefusalPace
 from kvstore.api.http.rendered import HeadEnd, rendered
 from kvstore.api.http.request_queue import RequestQueue
 from kvstore.api.http.request_scanner import RequestScanner, ScannedRequest
-from kvstore.api.http.sockets import reset, stop_sending, waiting_bytes
+from kvstore.api.http.sockets import reset, stop_sending, undelivered_bytes, waiting_bytes
 from kvstore.base.config import Phase
 from kvstore.base.errors import CODES, Code, ShareExceeded
 from kvstore.base.limits import KIB
-from kvstore.base.memory import BULK_RESPONSE_BYTES, UNMETERED_BYTES, Memory
+from kvstore.base.memory import UNMETERED_BYTES, Memory, response_lane
 from kvstore.base.metrics import Metrics
-from kvstore.base.pool import BULK, SMALL, Hold
+from kvstore.base.pool import Hold
 from kvstore.base.tls_buffers import KeptBuffers, kept_bytes
 
 if TYPE_CHECKING:
@@ -106,6 +107,8 @@ class BoundedHandler(web.RequestHandler):
         if self.front is not None and not resp.prepared and not self.front.may_stay_open(resp.content_length or 0):
             resp.force_close()
         result = await super().finish_response(request, resp, start_time)
+        if resp.body_length > UNMETERED_BYTES and type(resp) is web.Response:
+            resp.body = None  # aiohttp keeps the response until the next request, and no pool counts it
         if not request.content.at_eof():
             self.unread = request.content
             self.drop_unread()
@@ -199,17 +202,30 @@ def disconnect(request: web.BaseRequest, reason: str) -> None:
 
 
 def charge_response(transport: asyncio.BaseTransport | None, keyspace: str, size: int, *, read: bool) -> None:
-    """Take the memory for a response that is about to be written. Raises ShareExceeded, but only for a `read`."""
+    """Take the memory for a response that is about to be written. Raises NoRoom, but only for a `read`."""
     if size <= UNMETERED_BYTES or transport is None or transport.is_closing():
         return
     if isinstance(connection := transport.get_protocol(), Connection):
         unsent = connection.unsent
-        if read and unsent.pool.admit(keyspace, size, BULK if size > BULK_RESPONSE_BYTES else SMALL) is None:
-            raise ShareExceeded("too many responses are waiting for their readers")
+        if read:
+            connection.state.memory.reads.require(keyspace, 2 * size, response_lane(size))
         unsent.move(keyspace)
         unsent.resize(unsent.amount + 2 * size)  # the transport may copy it
         if keyspace and not read:
             connection.state.memory.stalled.make_room(unsent)
+
+
+async def read_again[T](
+    transport: asyncio.BaseTransport | None, keyspace: str, size: int, seconds: float, read: Callable[[], Awaitable[T]]
+) -> T:
+    """After NoRoom from `charge_response`, which `read` calls too. Raises ShareExceeded after `seconds`."""
+    if (
+        transport is None
+        or transport.is_closing()
+        or not isinstance(connection := transport.get_protocol(), Connection)
+    ):
+        raise ShareExceeded("the client has left")
+    return await connection.state.memory.reads.again(keyspace, size, seconds, read)
 
 
 async def push(request: web.BaseRequest, response: web.StreamResponse, keyspace: str, data: bytes, held: int) -> None:
@@ -583,6 +599,7 @@ class Connection(asyncio.Protocol):
         self._handler.pause_writing()
         if self.unsent.amount:
             self.state.memory.stalled.add(self.unsent, self.disconnect)
+            self.state.memory.stalled.watch(self.unsent, self.disconnect, partial(undelivered_bytes, self.transport))
         self._watch_stall()
 
     def resume_writing(self) -> None:

@@ -31,6 +31,11 @@ def waiting_bytes(transport: asyncio.Transport) -> int:
     return transport.get_write_buffer_size() + in_kernel[0]
 
 
+def undelivered_bytes(transport: asyncio.Transport | None) -> int:
+    """`waiting_bytes`, of a connection that may have ended."""
+    return 0 if transport is None or transport.is_closing() else waiting_bytes(transport)
+
+
 def reset(transport: asyncio.Transport) -> None:
     """Close the connection and discard unsent data; after a plain close the kernel could keep megabytes."""
     with contextlib.suppress(OSError, AttributeError):  # the latter from an asyncio TLS transport closed twice

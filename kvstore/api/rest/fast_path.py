@@ -16,7 +16,7 @@ import time
 from collections.abc import Callable, Mapping
 
 from kvstore.api.http.browser_guard import GUARD_HEADERS, BrowserGuard
-from kvstore.api.http.connection import Send, charge_response
+from kvstore.api.http.connection import Send, charge_response, read_again
 from kvstore.api.http.identity import identify
 from kvstore.api.http.in_flight import InFlight
 from kvstore.api.http.rendered import (
@@ -49,6 +49,7 @@ from kvstore.base.limits import DEADLINE_MS_DEFAULT, Limits
 from kvstore.base.memory import UNMETERED_BYTES
 from kvstore.base.metrics import Metrics
 from kvstore.base.tasks import Tasks
+from kvstore.base.waiting_reads import NoRoom
 from kvstore.operations import Delete, Found, Get, Mismatch, Put, check_key
 from kvstore.service.authenticator import Authenticator
 from kvstore.service.idempotency import checked_result
@@ -73,7 +74,7 @@ WANTED_HEADERS = {
 class KeyRequest:
     """A request in flight on the fast path."""
 
-    __slots__ = ("began", "keyspace", "method", "operation", "path", "send", "timeout_ms", "transport")
+    __slots__ = ("began", "keyspace", "method", "operation", "path", "send", "service", "timeout_ms", "transport")
 
     def __init__(
         self,
@@ -85,6 +86,7 @@ class KeyRequest:
         send: Send,
         began: float,
         transport: asyncio.BaseTransport | None,
+        service: DataService,
     ) -> None:
         self.path = path
         self.method = method
@@ -94,6 +96,7 @@ class KeyRequest:
         self.send: Send | None = send  # None once answered
         self.began = began  # by the data path's clock
         self.transport = transport
+        self.service = service  # acts for the caller
 
     def reply(self, answer: Results | Refused | Resume) -> None:
         self.path.on_reply(self, answer)
@@ -125,7 +128,7 @@ class DataPath:
         self._fatal = fatal
         self._end = HeadEnd()
         self._now = now
-        self._tasks = Tasks()  # retries through the router
+        self._tasks = Tasks()  # retries through the router, and reads that wait for memory
 
     def begin(self, message: ScannedRequest, send: Send, transport: asyncio.BaseTransport | None = None) -> bool:
         """Try to accept a request. If this returns True, `send` gets the response, possibly synchronously."""
@@ -164,7 +167,7 @@ class DataPath:
             operation = Put(session.seq, key, message.body)
         else:
             operation = Get(0, key) if method == "GET" else Delete(session.seq, key)
-        request = KeyRequest(self, method, keyspace, operation, timeout_ms, send, self._now(), transport)
+        request = KeyRequest(self, method, keyspace, operation, timeout_ms, send, self._now(), transport, service)
         return self._start(request, service, session)
 
     def _start(self, request: KeyRequest, service: DataService, session: Session) -> bool:
@@ -209,6 +212,24 @@ class DataPath:
     def _finish(self, request: KeyRequest, answer: Results | Refused) -> None:
         try:
             done = self._rendered(request, answer)
+        except NoRoom as no_room:
+            self._tasks.spawn(self._read_again(request, no_room.size))
+            return
+        except Exception as error:
+            done = self._problem(request, error)
+        self._answer(request, done)
+
+    async def _read_again(self, request: KeyRequest, size: int) -> None:
+        def left_ms() -> int:
+            return max(1, request.timeout_ms - int((self._now() - request.began) * 1_000))
+
+        async def attempt() -> Rendered:
+            assert type(request.operation) is Get
+            results, _, _ = await request.service.query(request.keyspace, [request.operation], timeout_ms=left_ms())
+            return self._rendered(request, Results(0, 0, results))
+
+        try:
+            done = await read_again(request.transport, request.keyspace, size, left_ms() / 1_000, attempt)
         except Exception as error:
             done = self._problem(request, error)
         self._answer(request, done)

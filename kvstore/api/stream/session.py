@@ -36,9 +36,10 @@ from kvstore.base.limits import (
     STREAM_REPLY_BYTES_MAX,
     Limits,
 )
-from kvstore.base.memory import BULK_RESPONSE_BYTES, UNMETERED_BYTES, Memory
+from kvstore.base.memory import UNMETERED_BYTES, Memory, response_lane
 from kvstore.base.metrics import Metrics
-from kvstore.base.pool import BULK, SMALL, Hold
+from kvstore.base.pool import Hold
+from kvstore.base.waiting_reads import UNREAD_REPLIES
 from kvstore.operations import Failure, Found, Mismatch, Page, Result, array_length
 from kvstore.service.protocol import DataService
 from kvstore.state.reader import REPLY_TOO_LARGE
@@ -292,7 +293,7 @@ class StreamSession:
             elif self._out_bytes + self._discarded_bytes > CLIENT_OUT_BYTES_MAX and isinstance(frame, Read | Gets):
                 # Stale and lease reads run in this loop, so one message could otherwise load gigabytes.
                 self._metrics.count_stream("read", Code.OVERLOADED.name)
-                self._refuse(frame.id, Code.OVERLOADED, "the client has too many unread replies")
+                self._push(self._no_room(frame.id, "the client has too many unread replies"))
             elif kind is Gets and service.node_frames:
                 self._unanswered += 1
                 reads, self.keyspace = True, frame.keyspace  # type: ignore[union-attr]
@@ -318,12 +319,13 @@ class StreamSession:
         if writes:
             service.begin_writes()
 
-    def on_stalled(self, disconnect: Callable[[str], None]) -> None:
+    def on_stalled(self, disconnect: Callable[[str], None], undelivered: Callable[[], int]) -> None:
         """The socket takes no more, until the driver calls `take` again."""
         if not (self.peer or self.closed):
             self._unsent.move(self.keyspace)
             self._unsent.resize(max(self._unsent.amount, 2 * UNMETERED_BYTES))  # in the transport, and in `_out`
             self._stalled.add(self._unsent, disconnect)
+            self._stalled.watch(self._unsent, disconnect, undelivered)
             self._stalled.make_room(self._unsent)
 
     def take(self) -> bytes | None:
@@ -525,7 +527,7 @@ class StreamSession:
             self._answer("read", reply, b"")
             return
         if self._out_bytes > CLIENT_OUT_BYTES_MAX:
-            data = encode(self._refusal(reply.id, Code.OVERLOADED, "the client has too many unread replies"))
+            data = encode(self._no_room(reply.id, "the client has too many unread replies"))
         elif type(reply) is Results and result_bytes(reply.results, self._limits) > _REPLY_BYTES_MAX:
             data = b""
         else:
@@ -539,10 +541,11 @@ class StreamSession:
 
     def _answer_read(self, reply: Results | Refused, data: bytes) -> None:
         if (size := len(data)) > SMALL_MESSAGE_BYTES and (unsent := self._out_bytes + size) > UNMETERED_BYTES:
-            lane = BULK if unsent + self._unsent.amount > BULK_RESPONSE_BYTES else SMALL
+            lane = response_lane(unsent + self._unsent.amount)
             if self._unsent.pool.admit(self.keyspace, size, lane) is None:
+                self._stalled.cut_idle(self._unsent.pool, self.keyspace, size)  # the client will retry
                 self._discarded_bytes += size
-                reply = self._refusal(reply.id, Code.OVERLOADED, "too many replies are waiting for their readers")
+                reply = self._no_room(reply.id, "too many replies are waiting for their readers")
                 data = encode(reply)
         self._answer("read", reply, data)
 
@@ -599,6 +602,11 @@ class StreamSession:
             definite=info.definite if definite is None else definite,
             retry_after_ms=info.retry_after_ms,
         )
+
+    def _no_room(self, request: int, message: str) -> Refused:
+        refused = self._refusal(request, Code.OVERLOADED, message)
+        refused.reason = UNREAD_REPLIES
+        return refused
 
     def _refuse(self, request: int, code: Code, message: str) -> None:
         self._push(self._refusal(request, code, message))

@@ -23,7 +23,7 @@ from kvstore.api.http.connection import claim_share, disconnect, keep_buffers
 from kvstore.api.http.connection_slots import OVER_SHARE
 from kvstore.api.http.identity import caller_of, note_connection, watch_access
 from kvstore.api.http.refusal_pace import RefusalPace
-from kvstore.api.http.sockets import waiting_bytes
+from kvstore.api.http.sockets import undelivered_bytes
 from kvstore.api.stream.input_gate import OVERDRAFTS_MAX, InputGate
 from kvstore.api.stream.session import CloseCode, StreamSession
 from kvstore.base.errors import ShareExceeded
@@ -313,7 +313,7 @@ class _Connection:
             if self.kept is not None and (transport := self._request.transport) and not transport.is_closing():
                 self.kept.on_write(max(len(message), transport.get_write_buffer_size()))
         if not channel.writable:
-            session.on_stalled(partial(disconnect, self._request))
+            session.on_stalled(partial(disconnect, self._request), partial(undelivered_bytes, self._request.transport))
         if session.closing is not None:
             if self._closer is None and not session.closed:
                 self._closer = self._loop.create_task(self._close(*session.closing))
@@ -347,7 +347,7 @@ class _Connection:
         """Ping a silent client, or disconnect it if it ignored the previous ping."""
         self._heartbeat = self._loop.call_later(self._heartbeat_seconds, self._on_heartbeat)
         transport, before = self._request.transport, self._undelivered
-        self._undelivered = 0 if transport is None or transport.is_closing() else waiting_bytes(transport)
+        self._undelivered = undelivered_bytes(transport)
         alive = self._channel.heard or (self._pinged and self._undelivered < before)
         held_back = not self.session.has_room or (self.gate is not None and self.gate.waiting is not None)
         if alive or held_back or self._request.protocol.writing_paused:

@@ -25,19 +25,22 @@ from kvstore.api.etcd.composed import Composed
 from kvstore.api.etcd.endpoint import Endpoint
 from kvstore.api.etcd.maintenance import CLUSTER_VERSION, SERVER_VERSION
 from kvstore.api.etcd.metrics import Exporter
+from kvstore.api.etcd.read_again import WAIT_SECONDS_MAX, only_reads
 from kvstore.api.etcd.rpc import Call, Message, Method, RpcError, Status
 from kvstore.api.etcd.transport import gateway_json
 from kvstore.api.etcd.transport.gateway_stream import SMALL_REQUEST_BYTES_MAX, JsonStream, encode_response
 from kvstore.api.http.body import BodyReader
 from kvstore.api.http.browser_guard import BrowserGuard
-from kvstore.api.http.connection import charge_response, claim_share, close_on_eof
+from kvstore.api.http.connection import charge_response, claim_share, close_on_eof, disconnect
 from kvstore.api.http.in_flight import IN_FLIGHT, InFlight
+from kvstore.api.http.sockets import undelivered_bytes
 from kvstore.api.middleware import Fatal
 from kvstore.base.errors import Forbidden, KVError, StorageFault
 from kvstore.base.limits import KIB, MIB
-from kvstore.base.memory import Memory
+from kvstore.base.memory import UNMETERED_BYTES, Memory, response_lane
 from kvstore.base.metrics import Metrics
 from kvstore.base.pool import BEGUN, BULK, Hold, Pool
+from kvstore.base.waiting_reads import NoRoom
 
 logger = logging.getLogger(__name__)
 
@@ -45,6 +48,7 @@ PREFIXES = ("/v3", "/v3beta", "/v3alpha")
 PARSED_VALUE_BYTES = 256
 PARSED_BYTES_MAX = 1 * MIB  # the objects of the largest transaction, apart from its keys and values
 WHOLE_BYTES = 256 * KIB  # a longer response is written while it is encoded
+COPIES = 3  # of a response that is encoded in one piece: itself, its JSON, and that in the transport
 STOP_SECONDS = 1.0  # for unary calls in flight to finish
 
 _UNREAD = errors.EtcdError(Status.UNAVAILABLE, "kvstore: response dropped: this keyspace has too much unread data")
@@ -128,14 +132,7 @@ class _Gateway:
         streamed = web.StreamResponse(headers=_JSON)
         try:
             async with self._calling(method, request) as call:
-                result = await self._handle(method, call, request)
-                size = result.size() if isinstance(result, Composed) else 0
-                with (
-                    _take(self._memory.responses, call, size, BEGUN, _UNREAD)
-                    if size > WHOLE_BYTES
-                    else contextlib.nullcontext()
-                ):
-                    return await _respond(call, encode_response(method, result), request, streamed)
+                return await self._handle(method, call, request, streamed)
         except RpcError as error:
             if not streamed.prepared:
                 return _error_response(error)
@@ -143,13 +140,14 @@ class _Gateway:
             request.transport.abort()  # so that the client cannot take the truncated body for a whole one
         return streamed
 
-    async def _handle(self, method: Method, call: Call, request: web.Request) -> Message:
-        assert method.unary is not None
+    async def _handle(
+        self, method: Method, call: Call, request: web.Request, streamed: web.StreamResponse
+    ) -> web.StreamResponse:
         bytes_max = SMALL_REQUEST_BYTES_MAX if method.public else call.limits.message_bytes * 3 // 2  # base64
         body = await self._bodies.read(request, bytes_max, "request", kept=False)
         slices, decoding = call.slices(), gateway_json.decode(method.request, body)
         if gateway_json.is_cheap(body):
-            return await method.unary(call, await slices.run(decoding))
+            return await self._serve(method, call, await slices.run(decoding), request, streamed)
         objects = min(PARSED_BYTES_MAX, 32 * len(body), PARSED_VALUE_BYTES * sum(map(body.count, b",:[{")))
         size = 2 * len(body) + objects  # the body, its values and their objects
         with _take(self._memory.requests, call, size, BULK, errors.TOO_MANY_REQUESTS) as hold:
@@ -158,7 +156,40 @@ class _Gateway:
                 message = await slices.run(decoding)
             del body
             hold.resize(message.ByteSize() + objects)  # or the smallest pool would have no room to forward it
-            return await method.unary(call, message)
+            return await self._serve(method, call, message, request, streamed)
+
+    async def _serve(
+        self, method: Method, call: Call, message: Message, request: web.Request, streamed: web.StreamResponse
+    ) -> web.StreamResponse:
+        """A read that finds no memory for its response waits for it, and is repeated."""
+        memory, reads = self._memory, only_reads(message)
+
+        async def attempt() -> web.StreamResponse:
+            assert method.unary is not None
+            result = await method.unary(call, message)
+            if (size := _size_of(result)) <= UNMETERED_BYTES:
+                return await _respond(call, encode_response(method, result), request, streamed)
+            charged = size * (1 if isinstance(result, Composed) else COPIES)
+            if reads:
+                memory.reads.require(call.keyspace, charged, response_lane(size))
+            elif size > WHOLE_BYTES and isinstance(result, Composed):
+                _take(memory.responses, call, size, BEGUN, _UNREAD).release()
+            with Hold(memory.responses, call.keyspace, charged) as hold:
+                memory.stalled.watch(hold, partial(disconnect, request), partial(_progress, request))
+                try:
+                    return await _respond(call, encode_response(method, result), request, streamed)
+                finally:
+                    memory.stalled.discard(hold)
+
+        try:
+            return await attempt()
+        except NoRoom as error:
+            if not reads:
+                memory.responses.shed += 1
+                raise errors.shed(call) from None
+            size = error.size
+        seconds = None if "Grpc-Timeout" in request.headers else WAIT_SECONDS_MAX
+        return await memory.reads.again(call.keyspace, size, seconds, attempt)
 
     async def streaming(self, method: Method, request: web.Request) -> web.StreamResponse:
         assert method.streaming is not None
@@ -225,6 +256,16 @@ class _Gateway:
         if isinstance(error, AssertionError | StorageFault):
             self._fatal(error)
         return RpcError(Status.INTERNAL, "kvstore: internal error; the request may have been applied")
+
+
+def _size_of(result: Message) -> int:
+    if isinstance(result, Composed):
+        return result.size()
+    return len(result) if isinstance(result, bytes) else int(result.ByteSize())
+
+
+def _progress(request: web.Request) -> object:
+    return request.writer.output_size, undelivered_bytes(request.transport)
 
 
 def _take(pool: Pool, call: Call, size: int, lane: int, refusal: errors.EtcdError) -> Hold:

@@ -3,12 +3,16 @@
 Invariant: a handler is cancelled when its stream closes or its deadline passes.
 Invariant: a streaming call returns flow-control credit only while its handler waits for a message.
 Invariant: a connection decodes one costly request at a time, in slices, and is charged for what it becomes.
+Invariant: a read whose response finds no memory waits for it, and is repeated. A connection does so for a few bulk
+           responses at a time, and only while its client takes the earlier ones.
 """
 
 import asyncio
 import logging
 from collections.abc import Awaitable, Callable
+from contextlib import nullcontext
 from dataclasses import replace
+from math import inf
 from time import perf_counter
 from typing import Any
 from weakref import WeakKeyDictionary
@@ -17,6 +21,7 @@ from kvstore.api.etcd import errors
 from kvstore.api.etcd import messages as pb
 from kvstore.api.etcd.composed import Composed
 from kvstore.api.etcd.endpoint import Endpoint
+from kvstore.api.etcd.read_again import WAIT_SECONDS_MAX, only_reads
 from kvstore.api.etcd.rpc import Call, Message, Method, RpcError, Status
 from kvstore.api.etcd.transport import grpc_wire as wire
 from kvstore.api.etcd.transport.http2 import STREAM_BYTES, Exchange, Headers, Http2Connection
@@ -24,7 +29,9 @@ from kvstore.api.etcd.write_order import Arrivals, WriteOrder
 from kvstore.api.http.connection_slots import OVER_SHARE
 from kvstore.base.errors import KVError, StorageFault
 from kvstore.base.limits import KIB
+from kvstore.base.memory import BULK_RESPONSE_BYTES, UNMETERED_BYTES, response_lane
 from kvstore.base.metrics import Metrics
+from kvstore.base.waiting_reads import NoRoom
 
 logger = logging.getLogger(__name__)
 
@@ -82,7 +89,7 @@ class GrpcServer:
                     call.on_write, method = order.observe_call(), replace(method, direct=None)
                 elif method.direct is not None:
                     connection.calls[path] = token, call
-            if connection.is_full() or connection.has_too_many_streams():
+            if (connection.is_full() and not connection.lets_pass()) or connection.has_too_many_streams():
                 raise errors.shed(call)
         except Exception as error:
             refusal = self.translate(error)
@@ -126,6 +133,7 @@ class _Rpc(Exchange):
     _headers: Headers | None = wire.RESPONSE_HEADERS  # until they are sent
     _work: asyncio.Future[Any] | None = None
     _started: float | None = None
+    _room: asyncio.Event  # once it may wait in `drain`
 
     def _run(self, work: Awaitable[Any]) -> None:
         self._work = future = work if type(work) is asyncio.Future else asyncio.ensure_future(work)
@@ -157,13 +165,20 @@ class _Rpc(Exchange):
             self._conclude("OK")
 
     def set_exception(self, error: BaseException) -> None:
+        if isinstance(error, NoRoom):
+            self.connection.reads.pool.shed += 1
+            self.call.shed()
         self._fail(self.server.translate(error))
         error.__traceback__ = None  # its frames hold the request, and may be in a reference cycle
 
     def _send_pieces(self, pieces: list[bytes]) -> None:
-        if (size := sum(map(len, pieces))) > STREAM_BYTES and self.connection.is_full(size):
+        size = sum(map(len, pieces))
+        if size > STREAM_BYTES and not self.connection.takes_result(size):
             self._fail(_UNREAD())
-            return
+        else:
+            self._respond(pieces, size)
+
+    def _respond(self, pieces: list[bytes], size: int) -> None:
         self.call.counts.sent_bytes += size
         for piece in pieces[:-1]:
             self.connection.send(self, self._headers, piece, None)
@@ -186,7 +201,7 @@ class _Rpc(Exchange):
     def _charge(self, size: int) -> None:
         """Hold the memory of a decoded request. Raises RpcError."""
         self.hold(size)
-        if size > STREAM_BYTES and self.connection.is_full(size):
+        if size > STREAM_BYTES and self.connection.is_full(size) and not self.connection.lets_pass(size):
             self.hold(-size)
             raise errors.shed(self.call)
 
@@ -208,10 +223,22 @@ class _Rpc(Exchange):
     def on_abort(self) -> None:
         self._conclude(Status.CANCELLED.name)
 
+    def on_room(self) -> None:
+        self._room.set()
+
+    def has_room(self) -> bool:
+        return self.connection.has_room(self)
+
+    async def drain(self) -> None:
+        while not self.has_room():
+            self._room.clear()
+            await self._room.wait()
+
 
 class _Unary(_Rpc):
     incomplete = True
     _buffer: bytearray | None = None
+    _read: Message = None  # the request, if it may be repeated
 
     def on_data(self, data: bytes) -> None:
         self.call.counts.received_bytes += len(data)
@@ -242,13 +269,53 @@ class _Unary(_Rpc):
             return False
         if (size := len(frame) - wire.PREFIX_BYTES) > _COVERED_BYTES:
             self._charge(size)
+        if method.request is pb.RangeRequest:
+            self._read = request
         return method.direct(self.call, request, size, self)
 
     def _handle(self, request: Message, size: int) -> Awaitable[Message]:
         if size > _COVERED_BYTES:
             self._charge(size)
         assert self.method.unary is not None
+        if only_reads(request):
+            self._read = request
         return self.method.unary(self.call, request)
+
+    def set_exception(self, error: BaseException) -> None:
+        if isinstance(error, NoRoom) and self._read is not None and not self.finished:
+            error.__traceback__ = None  # its frames hold a part of the result
+            self._run(self._read_again(error.size))
+        else:
+            super().set_exception(error)
+
+    def _send_pieces(self, pieces: list[bytes]) -> None:
+        connection = self.connection
+        if self._read is None or (size := sum(map(len, pieces))) <= STREAM_BYTES:
+            super()._send_pieces(pieces)
+        elif (
+            (size <= BULK_RESPONSE_BYTES or not connection.has_backlog())
+            and (size <= UNMETERED_BYTES or connection.reads.has_room(self.call.keyspace, size, response_lane(size)))
+            and (not connection.is_full(size) or connection.lets_pass(size))
+        ):
+            self._respond(pieces, size)
+        else:
+            self._run(self._read_again(size))
+
+    async def _read_again(self, size: int) -> None:
+        call, connection = self.call, self.connection
+
+        async def attempt() -> None:
+            assert self.method.unary is not None
+            result = await self.method.unary(call, self._read)
+            pieces = wire.encode_pieces(result.pieces()) if type(result) is Composed else [wire.encode(result)]
+            connection.reads.require(call.keyspace, size := sum(map(len, pieces)), response_lane(size))
+            self._respond(pieces, size)
+
+        self._room = asyncio.Event()
+        seconds = WAIT_SECONDS_MAX if self.deadline == inf else None
+        async with connection.reading_again if size > BULK_RESPONSE_BYTES else nullcontext():
+            await self.drain()
+            await connection.reads.again(call.keyspace, size, seconds, attempt)
 
     async def _handle_costly(self, frame: bytes) -> Message:
         return await self._handle(*await self._decode_in_slices(frame))
@@ -262,7 +329,7 @@ class _Unary(_Rpc):
         if len(buffer) > size:
             raise _NOT_UNARY()
         if not self.received_all:
-            if self.connection.is_full(size):
+            if self.connection.is_full(size) and not self.connection.lets_pass(size):
                 raise errors.shed(self.call)
             if len(buffer) > _LARGE_BYTES:
                 self.connection.request_window(self)
@@ -316,9 +383,6 @@ class _Streaming(_Rpc):
         if len(self._buffer) > STREAM_BYTES and self.connection.is_full():
             self._fail(errors.shed(self.call))
 
-    def on_room(self) -> None:
-        self._room.set()
-
     def on_shutdown(self) -> None:
         self._fail(errors.STOPPED())
 
@@ -354,11 +418,3 @@ class _Streaming(_Rpc):
         for piece in wire.encode_pieces(response.pieces()) if type(response) is Composed else (wire.encode(response),):
             self.call.counts.sent_bytes += len(piece)
             self.connection.send(self, None, piece, None)
-
-    def has_room(self) -> bool:
-        return self.connection.has_room(self)
-
-    async def drain(self) -> None:
-        while not self.has_room():
-            self._room.clear()
-            await self._room.wait()

@@ -24,13 +24,14 @@ from kvstore.api.etcd.rpc import Call, RpcError, Status
 from kvstore.api.etcd.transport import grpc_wire as wire
 from kvstore.api.etcd.transport.authority import PREFACE, AuthorityFilter
 from kvstore.api.http.connection_slots import ConnectionSlots, SlotHolder
-from kvstore.api.http.sockets import reset, stop_sending, waiting_bytes
+from kvstore.api.http.sockets import reset, stop_sending, undelivered_bytes, waiting_bytes
 from kvstore.base.limits import HEADER_SECONDS_MAX, KIB, MIB
 from kvstore.base.long_work import Slices
 from kvstore.base.memory import UNMETERED_BYTES
 from kvstore.base.metrics import Metrics
 from kvstore.base.pool import BEGUN, SMALL, Hold, Pool
 from kvstore.base.tls_buffers import KeptBuffers, TlsBuffers
+from kvstore.base.waiting_reads import WaitingReads
 from kvstore.transport.quiet_log import QuietLog
 
 logger = logging.getLogger(__name__)
@@ -43,6 +44,7 @@ CONNECTION_BYTES_MAX = 128 * MIB
 STREAM_BYTES = 8 * KIB  # charged for a stream's own objects
 SEND_QUEUE_BYTES = 256 * KIB  # a stream has room below this
 UPLOADS_MAX = 16  # requests per connection that may exceed the initial window at once
+READS_AGAIN_MAX = 4  # places of a connection in its keyspace's queue for the memory of bulk responses
 SLOW_READ_SECONDS = 1.0
 STALL_SECONDS = 30.0
 IDLE_SECONDS = 300.0
@@ -103,12 +105,13 @@ def _goaway(last_stream: int, code: int, reason: str) -> bytes:
 class Http2Server:
     """The HTTP/2 connections of a node."""
 
-    def __init__(self, metrics: Metrics, pool: Pool, slots: ConnectionSlots, tls: TlsBuffers) -> None:
+    def __init__(self, metrics: Metrics, reads: WaitingReads, slots: ConnectionSlots, tls: TlsBuffers) -> None:
         self.tls = tls
         self.metrics = metrics
         self.slots = slots
         self.connections: dict[Http2Connection, None] = {}
-        self.pool = pool
+        self.reads = reads
+        self.pool = pool = reads.pool
         self.streams = Pool(pool.total * 2 // 3)  # counts the streams' own bytes again; see `has_too_many_streams`
         self._due: list[Http2Connection] = []  # to be flushed
         self.warnings = QuietLog(logger)
@@ -224,6 +227,9 @@ class Http2Connection(asyncio.Protocol):
         self.latest_call: LatestCall | None = None
         self.calls: dict[bytes, tuple[bytes, Call]] = {}  # by direct method: the token and context of its latest call
         self.decoding = asyncio.Lock()
+        self.reads = server.reads
+        self.reading_again = asyncio.Semaphore(READS_AGAIN_MAX)
+        self._took_at = -inf  # when its client last took a large piece of output
         self._writer: asyncio.Task[None] | None = None  # while there is more output than one write
         self._unsent = 0
         self._large_since = inf  # when its backlog of large messages began
@@ -252,6 +258,7 @@ class Http2Connection(asyncio.Protocol):
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         self.transport = cast(asyncio.Transport, transport)
         self._server.connections[self] = None
+        self.reads.stalled.watch(self.charged, self.disconnect, self._progress)
         self._peer = transport.get_extra_info("peername")
         if transport.get_extra_info("ssl_object") is not None:
             self._kept = KeptBuffers(self._server.tls, self._recycle)
@@ -394,6 +401,29 @@ class Http2Connection(asyncio.Protocol):
                 return False
         return total > CONNECTION_BYTES_MAX or pool.admit(keyspace, 0, lane) is None
 
+    def lets_pass(self, size: int = 0) -> bool:
+        """Whether a small message may pass although it `is_full`, because the client is busy reading large ones."""
+        is_reading = self._unsent >= MIB and self.loop.time() - self._took_at < SLOW_READ_SECONDS
+        return is_reading and size <= UNMETERED_BYTES and self.charged.pool.fits(size)
+
+    def takes_result(self, size: int) -> bool:
+        """Whether to send the result of a write, which can neither wait nor be repeated. While the client keeps up, it
+        may exceed the keyspace's share."""
+        if not self.is_full(size) or self.lets_pass(size):
+            return True
+        keeps_up = self.loop.time() - max(self._took_at, self._large_since) < SLOW_READ_SECONDS
+        return keeps_up and self._unsent < CONNECTION_BYTES_MAX and self.charged.pool.fits(size)
+
+    def has_backlog(self) -> bool:
+        """Whether a bulk response should wait for earlier ones. So one client cannot take its keyspace's share."""
+        return self._unsent >= min(CONNECTION_BYTES_MAX, self.charged.pool.total // 4) or self.reading_again.locked()
+
+    def _progress(self) -> object:
+        """A connection without unread output always counts as progressing."""
+        if self._unsent <= UNMETERED_BYTES and self._stalled is None:
+            return object()
+        return self._took_at, self._large_since, self._stalled and undelivered_bytes(self.transport)
+
     def _hoards(self, size: int) -> bool:
         """Whether it holds much more than a message of this size, or is slow to read a large one."""
         is_slow = self._unsent > UNMETERED_BYTES and self.loop.time() - self._large_since > SLOW_READ_SECONDS
@@ -514,6 +544,8 @@ class Http2Connection(asyncio.Protocol):
 
     def write(self, data: bytes) -> None:
         self.transport.write(data)
+        if len(data) > STREAM_BYTES:
+            self._took_at = self.loop.time()
         if self._kept is not None and not self.transport.is_closing():
             self._kept.on_write(max(len(data), self.transport.get_write_buffer_size()))
 
@@ -689,6 +721,7 @@ class Http2Connection(asyncio.Protocol):
         if self._closed:
             return
         self._closed = True
+        self.reads.stalled.discard(self.charged)
         self.charged.release()
         self._streams.release()
         if self._deadline_timer is not None:
