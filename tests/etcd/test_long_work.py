@@ -117,7 +117,12 @@ def test_the_gateway_streams_large_responses_within_its_allowance(etcd_cluster, 
             assert response.chunked
             assert json.load(response) == to_json(etcd.call("Range", **everything))
         take = Pool.take
-        monkeypatch.setattr(Pool, "take", lambda *a: take(*a) if len(a) < 3 or a[2] < gateway.WHOLE_BYTES else None)
+
+        def take_little(pool, keyspace, amount=1, *lane):
+            """The gateway knows the keyspace by its name, and the leader by its number."""
+            return None if keyspace == "etcd" and amount >= gateway.WHOLE_BYTES else take(pool, keyspace, amount, *lane)
+
+        monkeypatch.setattr(Pool, "take", take_little)
         with pytest.raises(Refused) as dropped:  # a read would wait instead
             client.call("Txn", success=[{"request_put": {"key": prefix + b"z"}}, {"request_range": everything}])
         assert dropped.value.code == Status.UNAVAILABLE
