@@ -123,10 +123,8 @@ def _execute(
             results.append(NOT_ACTIVATED if etcd is None else etcd.read(operation))
         elif not executor.covers(operation):
             return None
-        elif isinstance(operation, ReadRevision):
-            results.append(_read_revision(executor, operation))
         elif isinstance(operation, OfRange | TakeTurn):
-            results.append(_read_pin(executor, history, operation) if type(operation) is ReadPin else NOT_ALONE)
+            results.append(_read_revision(executor, history, operation))
         elif isinstance(operation, Scan) and not isinstance(operation, ScanAt | PastRead):
             page = scan_page(executor, operation)
             loaded += _size(page)
@@ -158,17 +156,18 @@ def _execute(
     return results
 
 
-def _read_pin(executor: Executor, history: History | None, read: ReadPin) -> int | Failure:
+def _read_revision(executor: Executor, history: History | None, read: OfRange | TakeTurn) -> int | Failure:
+    if type(read) is ReadRevision:
+        # A part that was prepared at the preferred revision has since been applied or aborted, or makes this read wait.
+        last, preferred = executor.locks.last_part, read.preferred
+        if last is not None and preferred is not None and last.revision <= preferred <= executor.revision:
+            return preferred
+        return executor.revision
+    if type(read) is not ReadPin:
+        return NOT_ALONE
     if history is None or not keeps_cut(history.pins, read.pin, read.start, read.end, executor.revision):
         return PIN_LOST
     return UNSETTLED if executor.locks.blocks([Access(read.start, read.end, False)]) else executor.revision
-
-
-def _read_revision(executor: Executor, read: ReadRevision) -> int:
-    """A part that was prepared at the preferred revision has since been applied or aborted, or makes this read wait."""
-    last, preferred = executor.locks.last_part, read.preferred
-    is_whole = last is not None and preferred is not None and last.revision <= preferred <= executor.revision
-    return preferred if preferred is not None and is_whole else executor.revision
 
 
 def _check_size(loaded: int) -> None:
