@@ -200,7 +200,9 @@ def _data_parameters(limits: Limits) -> Json:
         "newTtl": {**_query("ttl", TTL, "Seconds from now until the key expires."), "required": True},
         "incrTtl": _query("ttl", TTL, "Seconds until the key expires, if this request creates it."),
         "lease": _query("lease", revision, "Delete the key when this lease ends. Without it, the key is detached."),
-        "keepTtl": _query("keep_ttl", flag, "Keep the key's TTL or lease. It cannot be combined with ttl or lease."),
+        "keepTtl": _query(
+            "keep_ttl", flag, "Keep the TTL or lease of the key, which must exist. Not with ttl or lease."
+        ),
         "leaseTtl": {**_query("ttl", TTL, "Seconds that the lease lasts without a renewal."), "required": True},
         "leaseKeys": _query("keys", flag, "Include a page of the attached keys."),
         "leaseLimit": _query("limit", {**_POSITIVE, "maximum": LEASE_PAGE_MAX}, "Maximum leases or keys per page."),

@@ -91,6 +91,8 @@ def unfenced(done: Result, fence: Fence | None) -> TxnDone:
 
 def as_txn(batch: Batch, lease: int = 0) -> Txn:
     """The `otherwise` branch reads the current record for a Mismatch. Raises Invalid if a write cannot take `lease`."""
+    if lease and any(isinstance(one, KeptPut | KeptCas) for one in batch.operations):
+        raise Invalid(KEPT_AND_NEW)
     checked = [one for one in batch.operations if isinstance(one, Cas)]
     then = [_unconditional(batch.operations[index]) for index in _reads_first(batch)]
     return Txn(
@@ -132,7 +134,8 @@ def _unconditional(operation: BatchOperation) -> TxnOperation:
         return Delete(0, operation.key)
     if isinstance(operation, TimedCas):
         return TimedPut(0, operation.key, operation.value, operation.ttl_ms)
-    return (KeptPut if isinstance(operation, KeptCas) else Put)(0, operation.key, operation.value)
+    is_new = operation.expected is None and not operation.revision
+    return (KeptPut if isinstance(operation, KeptCas) and not is_new else Put)(0, operation.key, operation.value)
 
 
 def _leased(operation: TxnOperation, lease: int) -> TxnOperation:
@@ -140,6 +143,4 @@ def _leased(operation: TxnOperation, lease: int) -> TxnOperation:
         raise Invalid("a compare-and-set that deletes the key cannot have a lease")
     if isinstance(operation, TimedPut):
         raise Invalid(TTL_AND_LEASE)
-    if isinstance(operation, KeptPut):
-        raise Invalid(KEPT_AND_NEW)
     return LeasedPut(0, operation.key, operation.value, lease) if isinstance(operation, Put) else operation

@@ -215,7 +215,11 @@ class LeasedPut(Put, tag=21, gc=False):
 
 
 class KeptPut(Put, tag=85, gc=False):
-    """A Put, only inside a Txn, that leaves the key's TTL or lease as it is. A key that it creates has neither."""
+    """A Put, only inside a Txn, that leaves the key's TTL or lease as it is.
+
+    If the key is missing, and no earlier step has deleted it, the transaction fails: an expired key would come back
+    without an expiry.
+    """
 
 
 class Compare(msgspec.Struct, array_like=True, tag=1, gc=False, frozen=True):

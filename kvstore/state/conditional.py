@@ -58,6 +58,10 @@ _OPERATORS: Final = {"==": operator.eq, "!=": operator.ne, "<": operator.lt, ">"
 _ITEM_BYTES: Final = 40  # an encoded Item without its key and value
 _VISIT_DISCOUNT: Final = 8  # reads also draw on the entry's result budget, which bounds the work of many transactions
 _FIRST_STEP_KEYS: Final = 4
+NOTHING_TO_KEEP: Final = Failure(
+    int(Code.NOT_FOUND), "A put with keep_ttl found no key; it may have expired. Nothing was written."
+)
+_BLIND_WRITES: Final = frozenset({Put, TimedPut, LeasedPut})
 
 
 class BranchPlan(msgspec.Struct, frozen=True, gc=False):
@@ -185,7 +189,7 @@ class Evaluation:
 
     def _plan_steps(self, branch: Sequence[TxnOperation]) -> BranchPlan:
         self._written, self._intents, self._result_bytes, self._left = {}, [], 0, self._room
-        blind = all([isinstance(one, Put) for one in branch])  # nothing can see the writes, so they need no reads
+        blind = _BLIND_WRITES.issuperset(map(type, branch))  # nothing can see the writes, so they need no reads
         try:
             results = [self._put(one, blind=blind) if isinstance(one, Put) else self._run(one) for one in branch]
         except Rejected as refused:
@@ -227,6 +231,8 @@ class Evaluation:
                 self._intents.append(AttachKey(0, put.lease, put.key))  # a split may yet separate key and home
             if not contains(*self._bounds, put.key):
                 return None
+        elif type(put) is KeptPut and put.key not in self._written and self._get(put.key) is None:
+            raise Rejected(NOTHING_TO_KEEP)
         self._intents.append(put)
         if not blind:
             self._overwrite(put.key, put.value, self._get(put.key))

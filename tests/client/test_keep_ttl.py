@@ -7,7 +7,7 @@ import urllib.request
 
 import pytest
 
-from kvstore.base.errors import Conflict, Invalid
+from kvstore.base.errors import Conflict, Invalid, NotFound
 from kvstore.base.versions import ClusterVersion, Feature
 from kvstore.operations import KeptPut, Put, Txn, traits
 from kvstore.operations.two_phase import Attempt, Prepare
@@ -106,8 +106,22 @@ def test_a_key_that_is_updated_all_the_time_still_expires(kv):
         return caught.value.detail
 
     assert kv.run(update_until_gone) is None
-    kv.put("k", "again", keep_ttl=True)
-    assert (kv.get_record("k").version, kv.ttl("k")) == (1, None)
+
+
+def test_it_does_not_bring_back_a_key_that_has_expired(node, kv):
+    for name in ("put", "batch put", "txn", "transact"):
+        with pytest.raises(NotFound, match="may have expired"):
+            UPDATES[name](node, kv, "k")
+    assert UPDATES["PUT"](node, kv, "k") == UPDATES["POST txn"](node, kv, "k") == 404
+    Kvctl(node.endpoints[0])("put", "k", "new", "--keep-ttl", exit_code=3)
+    assert kv.count() == 0
+
+
+def test_a_caller_that_has_found_the_key_absent_may_create_it(kv):
+    kv.cas("a", "new", absent=True, keep_ttl=True)
+    kv.transact(lambda txn: txn.put("z", txn.get("z") or "new", keep_ttl=True))
+    kv.batch().put("b", "first").put("b", "new", keep_ttl=True).commit()
+    assert kv.get_many(["a", "b", "z"]) == [b"new"] * 3
 
 
 def test_it_keeps_what_an_earlier_write_of_the_same_commit_left(kv):
@@ -168,6 +182,7 @@ def test_no_shard_proposes_it_before_every_member_can_apply_it(node, kv, monkeyp
     for operation in (txn, Prepare(0, b"", b"", Attempt(b"id", None, 0, 0), txn)):
         assert traits.missing_feature([operation], old) is Feature.KEPT_EXPIRY
     refused = []
+    kv.put("z", "")
     monkeypatch.setattr(ClusterVersion, "allows", lambda self, feature: bool(refused))
     monkeypatch.setattr(ClusterVersion, "refusal", lambda self, feature: refused.append(feature) or "not yet")
     for batch in (kv.batch(), kv.batch().put("a", "v")):  # in one shard, and across two

@@ -79,7 +79,7 @@ def parse_lease_id(text: str) -> int:
 
 
 lease_option = click.option("--lease", type=parse_lease_id, metavar="ID", help="Delete the key when this lease ends.")
-keep_ttl_option = click.option("--keep-ttl", is_flag=True, help="Keep the key's TTL or lease, instead of removing it.")
+keep_ttl_option = click.option("--keep-ttl", is_flag=True, help="Keep the TTL or lease of the key, which must exist.")
 
 
 def _parse_fence(text: str) -> Fence:

@@ -92,9 +92,12 @@ class Workspace:
     def write(self, operation: Put | Delete) -> None:
         if (earlier := self._writes.get(operation.key)) is None:
             self._check_room()
-        elif type(operation) is KeptPut:  # it keeps what the earlier write would have left
+        if type(operation) is KeptPut:
             key, value = operation.key, operation.value
-            operation = replace(earlier, value=value) if isinstance(earlier, Put) else Put(0, key, value)
+            if isinstance(earlier, Put):  # it keeps what that write would have left
+                operation = replace(earlier, value=value)
+            elif earlier is not None or key in self._deleted or (key in self._read and self.read(key) is None):
+                operation = Put(0, key, value)  # the function knows that it creates the key
         self._writes[operation.key] = operation
 
     def delete_range(self, start: bytes, end: bytes) -> None:
