@@ -61,8 +61,8 @@ BUGS = (
         patches=(
             Edit(
                 "kvstore.state.apply:Executor._set_ttl",
-                "if log is None or not log.takes_notes:",
-                "if log is None or not log.takes_notes or not operation.ttl_ms:",
+                "if log is None or not (",
+                "if log is None or not operation.ttl_ms or not (",
             ),
         ),
         world=_BUSY,

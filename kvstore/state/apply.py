@@ -61,7 +61,7 @@ from kvstore.state.history import Settings
 from kvstore.state.lease_records import Lease
 from kvstore.state.leases import Leases
 from kvstore.state.locks import Locks
-from kvstore.state.maintenance import NEVER_CORRECTED, RULES_0_4
+from kvstore.state.maintenance import NEVER_CORRECTED, RULES_0_4, RULES_0_7
 from kvstore.state.shard_meta import StateLimits
 from kvstore.state.timers import Timers
 from kvstore.storage.planes import KEY_LEASES, TIMERS
@@ -443,13 +443,14 @@ class Executor:
         if (record := self.store.get(key)) is None:
             return 0
         log = self.log
-        if log is None or not log.takes_notes:
+        is_past_readable = self.rules >= RULES_0_7 and self.settings is not None and self.settings.retains
+        if log is None or not (log.takes_notes or is_past_readable):
             self._time(key, operation.ttl_ms)
         elif operation.ttl_ms or self.timers.get(key) or self.leases.of_key(key):
             self.revision += 1
             self._record_lifetime(key, self.revision)
             self._time(key, operation.ttl_ms)
-            log.add(ttl_note(operation.key, self.revision, record))
+            log.add_note(ttl_note(operation.key, self.revision, record))
         return record.mod_revision
 
     def note_lease(self, home: bytes, ended: Lease | None) -> None:
@@ -457,7 +458,7 @@ class Executor:
         if self.log is not None and self.log.takes_notes:
             self.revision += 1
             before = b"" if ended is None else ended.encode().value
-            self.log.add(lease_note(home[KEYSPACE_PREFIX_BYTES:], self.revision, before))
+            self.log.add_note(lease_note(home[KEYSPACE_PREFIX_BYTES:], self.revision, before))
 
     def expire(self, timers: Sequence[tuple[bytes, int]]) -> None:
         """Delete the keys that still have these timers. The leader repeats the step for those that are left over."""

@@ -5,7 +5,8 @@ is then an index with the first key of each part, listed as changes of revision 
 
 While a shard has the pin of a cut, what changes no record also takes a revision and is stored, as a *note*. The note of
 a TTL change has the unchanged record as `previous`. That of a grant or end of a lease has its home key and no
-`previous`. Notes are not events: only backups and overlays read them.
+`previous`. Notes are not events: only backups and overlays read them. Under the rules of 0.7, a shard that retains
+history always notes TTL changes, so that a read of the past has the TTLs of its time.
 
 Invariant: changes are ordered by revision and key, with at most one per key and revision.
 Invariant: a block holds whole revisions. A block or part fits in a response and in a snapshot chunk.
@@ -60,7 +61,8 @@ class ChangeLog(msgspec.Struct, eq=False, gc=False):
     full_bytes: int = sys.maxsize
     """Apply refuses further writes once `previous_bytes` exceeds this."""
     pin_room: int = sys.maxsize  # likewise for large writes only; see `History.pin_room`
-    takes_notes: bool = False
+    takes_notes: bool = False  # the shard has the pin of a cut
+    has_notes: bool = False
     changes: list[Change] = []
     complete: bool = True
     previous_bytes: int = 0
@@ -82,8 +84,12 @@ class ChangeLog(msgspec.Struct, eq=False, gc=False):
             self.changes += changes
             self.previous_bytes += previous_bytes
 
+    def add_note(self, note: Change) -> None:
+        self.has_notes = True
+        self.add(note)
+
     def events(self) -> list[Change]:
-        return [one for one in self.changes if not is_note(one)] if self.takes_notes else self.changes
+        return [one for one in self.changes if not is_note(one)] if self.has_notes else self.changes
 
     def combine(self, revision: int, *, leased: bool) -> None:
         """Reduce the writes of the latest revision to their net effect, in key order.

@@ -308,6 +308,23 @@ def test_a_transaction_during_the_preview_is_not_undone_in_part(keyspace, monkey
     assert contents(space.kv) == {b"a/1": b"0", b"a/2": b"200"}
 
 
+def test_it_undoes_changes_of_ttls_alone(keyspace):
+    space = keyspace()
+    kv = space.kv
+    kv.put_many({"a/expired": "1", "a/doomed": "2"})
+    kv.put("a/session", "3", ttl=3_600)
+    to = moment()
+    with kv.watch(prefix="a/") as watch:
+        kv.set_ttl("a/doomed", 3_600)
+        kv.set_ttl("a/session", None)
+        kv.set_ttl("a/expired", 0.01)
+        assert next(iter(watch)).key == b"a/expired"  # its deletion; a TTL change is still no event
+    assert [bool(item.ttl) for item in kv.scan_at(parse_time(to))] == [False, False, True]
+    done = space.json(to, "--yes")
+    assert (done["revived"], done["overwritten"]) == (1, 2)
+    assert [bool(kv.ttl(key)) for key in contents(kv)] == [False, False, True]
+
+
 def test_a_rerun_finishes_after_an_unknown_outcome(keyspace, monkeypatch):
     space = keyspace()
     kv = space.kv
