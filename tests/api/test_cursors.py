@@ -1,15 +1,18 @@
 """Pages cover a range exactly once, despite splits and merges. A sorted list of keys is the oracle."""
 
 from collections.abc import Sequence
+from contextlib import suppress
 
+import msgspec
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from kvstore.api.rest.cursors import Piece, Span, encode_cursor, piece_of, rest_of, resume
+from kvstore.api.rest.cursors import Piece, Span, encode_cursor, moment_in, piece_of, rest_of, resume
 from kvstore.base.errors import Invalid
 from kvstore.base.key_ranges import prefix_end
 from kvstore.base.shards import Route
+from kvstore.base.url_base64 import to_url_base64
 from kvstore.operations import Found, Page, Scan
 from kvstore.state.apply import STALE_ROUTE
 from tests.api.fake_router import Shards
@@ -106,3 +109,21 @@ def test_a_hole_in_the_routes_is_asked_for_by_itself() -> None:
     assert piece_of(whole, routes, reverse=False) == Piece(Span(start=b"", end=b"d"))
     assert piece_of(whole, routes, reverse=True) == Piece(Span(start=b"m", end=b""))
     assert piece_of(whole, [], reverse=False) == Piece(whole)
+
+
+@given(
+    st.lists(st.tuples(st.binary(max_size=2), st.integers(-1, 1 << 63)), max_size=4),
+    st.binary(max_size=6),
+    st.booleans(),
+)
+def test_a_cursor_carries_a_valid_moment_or_is_refused(pieces, noise, reverse):
+    rest = Span(start=b"\x10", end=b"\xf0")
+    fields = msgspec.msgpack.encode((rest.end if reverse else rest.start, 7, pieces))
+    for data in (fields, fields[: len(noise)] + noise, noise):
+        with suppress(Invalid):
+            moment = moment_in(rest, to_url_base64(bytes((3, reverse)) + data).encode(), reverse=reverse)
+            parts = list(moment.within(b"", b""))
+            assert (parts[0][0], parts[-1][1]) == (rest.start, rest.end)
+            assert all(start < end and 0 <= revision < 1 << 63 for start, end, revision in parts)
+            again = encode_cursor(rest, reverse=reverse, moment=moment).encode()
+            assert moment_in(rest, again, reverse=reverse).pieces() == moment.pieces()

@@ -1,4 +1,4 @@
-"""A REST listing keeps its moment within a shard, and says so where it does not. A shard begins at w/m."""
+"""A REST listing keeps its moment, and says so where it does not. A shard begins at w/m."""
 
 import asyncio
 from datetime import UTC, datetime
@@ -40,9 +40,19 @@ async def test_a_cursor_keeps_its_moment_within_a_shard(rest, options):
     assert loose == (["new", "newer", "newer"], {False})
 
 
-async def test_every_page_of_several_shards_says_that_it_is_not_consistent(rest):
+@pytest.mark.parametrize("options", ["", "&limit=1", "&limit=1&reverse=true", "&limit=1&delimiter=/"])
+async def test_a_cursor_keeps_its_moment_across_shards(rest, options):
+    keys = ["w/a", "w/b", "w/y", "w/z"]
+    await put(rest, "old", *keys)
+    assert await listed(rest, f"prefix=w/{options}", lambda: put(rest, "new", *keys)) == (["old"] * 4, {True})
+
+
+async def test_every_page_says_so_if_the_moment_is_not_kept(rest, monkeypatch):
     await put(rest, "old", "w/a", "w/b", "w/y", "w/z")
+    monkeypatch.setattr("kvstore.api.rest.cursors.MOMENT_BYTES_MAX", 1)  # as with very many shards
     assert await listed(rest, "prefix=w/") == (["old"] * 4, {False})
+    assert await listed(rest, "prefix=w/&delimiter=/&limit=3") == (["old"] * 4, {False})
+    assert await listed(rest, "prefix=w/&delimiter=/") == (["old"] * 4, {True})
     assert await listed(rest, "prefix=w/&limit=1&consistency=stale") == (["old"] * 4, {False})
     assert await listed(rest, "prefix=w/a&consistent=false") == (["old"], {True})  # one read is one moment
     token = (await rest("POST snapshots/default?prefix=w/"))["snapshot"]

@@ -8,17 +8,27 @@ Invariant: consecutive pages cover [start, end) without gaps or overlaps, across
 Invariant: a cursor stays within its request's range.
 """
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
+from contextlib import suppress
 from dataclasses import dataclass
+from itertools import pairwise
+from typing import Annotated
+
+import msgspec
 
 from kvstore.base.errors import Invalid, TooLarge
 from kvstore.base.key_ranges import prefix_end
-from kvstore.base.limits import LONG_KEY_BYTES_MAX
+from kvstore.base.limits import KIB, LONG_KEY_BYTES_MAX
+from kvstore.base.position import Position
 from kvstore.base.shards import Route
 from kvstore.base.url_base64 import from_url_base64, to_url_base64
 
-_PLAIN, _WITH_REVISION = 1, 3  # the first byte of a cursor; that of a list of changes is 2
-_REVISION_BYTES = 8
+_PLAIN, _WITH_MOMENT = 1, 3  # the first byte of a cursor; that of a list of changes is 2
+MOMENT_BYTES_MAX = 3 * KIB  # so that a cursor fits the 8 KiB that proxies commonly allow a request line
+PIECE_BYTES = 13  # at most, besides its key
+_OUTSIDE = "the cursor is outside the range; repeat the same prefix, start, end and reverse"
+_Revision = Annotated[int, msgspec.Meta(ge=0, le=(1 << 63) - 1)]
+_moments = msgspec.msgpack.Decoder(tuple[bytes, _Revision, list[tuple[bytes, _Revision]]])
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -76,42 +86,60 @@ def rest_of(span: Span, piece: Piece, cursor: bytes | None, *, reverse: bool) ->
         return Span(start=span.start, end=end) if end > span.start else None
     end = piece.span.end
     if cursor is not None:
-        return Span(start=cursor, end=span.end)
+        return None if b"" < span.end <= cursor else Span(start=cursor, end=span.end)
     return None if not end or end == span.end else Span(start=end, end=span.end)
 
 
-def encode_cursor(rest: Span | None, *, reverse: bool, revision: int | None = None) -> str | None:
-    """An opaque token holding a format, the direction, perhaps the revision to read at, and the next position."""
+def fits_cursor(bounds: Iterable[bytes]) -> bool:
+    """Whether a cursor can carry the moment of a range that has these shard bounds inside."""
+    return sum(PIECE_BYTES + len(key) for key in bounds) <= MOMENT_BYTES_MAX
+
+
+def encode_cursor(rest: Span | None, *, reverse: bool, moment: Position | None = None) -> str | None:
+    """An opaque token holding a format, the direction, the next position, and perhaps the revisions of `rest`."""
     if rest is None:
         return None
     position = rest.end if reverse else rest.start
-    if revision is None:
+    if moment is None:
         return to_url_base64(bytes((_PLAIN, reverse)) + position)
-    return to_url_base64(bytes((_WITH_REVISION, reverse)) + revision.to_bytes(_REVISION_BYTES) + position)
-
-
-def decode_cursor(token: bytes, *, reverse: bool) -> tuple[bytes, int | None]:
-    """The position and the revision. Raises Invalid."""
-    try:
-        data = from_url_base64(token)
-    except ValueError:
-        data = b""
-    position, revision = data[2:] if data[:2] == bytes((_PLAIN, reverse)) else b"", None
-    if data[:2] == bytes((_WITH_REVISION, reverse)):
-        position, revision = data[2 + _REVISION_BYTES :], int.from_bytes(data[2 : 2 + _REVISION_BYTES])
-    if not position or len(position) > LONG_KEY_BYTES_MAX + 1 or (revision or 0) >= 1 << 63:
-        raise Invalid("invalid cursor; pass the cursor from the previous page unchanged")
-    return position, revision
+    first, *others = [(start, revision) for start, _, revision in moment.within(rest.start, rest.end)]
+    return to_url_base64(bytes((_WITH_MOMENT, reverse)) + msgspec.msgpack.encode((position, first[1], others)))
 
 
 def resume(span: Span, token: bytes, *, reverse: bool) -> Span:
     """The span that is left at a cursor. Raises Invalid when the token was not made for this range."""
-    position, _ = decode_cursor(token, reverse=reverse)
+    position, _ = _decode(token, reverse)
     if position < span.start or (span.end and position > span.end):
-        raise Invalid("the cursor is outside the range; repeat the same prefix, start, end and reverse")
+        raise Invalid(_OUTSIDE)
     if reverse:
         return Span(start=span.start, end=position)
     return Span(start=position, end=span.end)
+
+
+def moment_in(rest: Span, token: bytes, *, reverse: bool) -> Position | None:
+    """The revisions that a cursor carries for what `resume` has left. Raises Invalid."""
+    _, pieces = _decode(token, reverse)
+    if not pieces or rest.empty:
+        return None
+    pieces[0] = rest.start, pieces[0][1]
+    bounds = [start for start, _ in pieces] + ([rest.end] if rest.end else [])
+    if any(low >= high for low, high in pairwise(bounds)):
+        raise Invalid(_OUTSIDE)
+    return Position(pieces, rest.end)
+
+
+def _decode(token: bytes, reverse: bool) -> tuple[bytes, list[tuple[bytes, int]]]:
+    position, pieces = b"", []
+    with suppress(ValueError, msgspec.MsgspecError):
+        data = from_url_base64(token)
+        if data[:2] == bytes((_PLAIN, reverse)):
+            position = data[2:]
+        elif data[:2] == bytes((_WITH_MOMENT, reverse)):
+            position, revision, others = _moments.decode(data[2:])
+            pieces = [(b"", revision), *others]
+    if not position or len(position) > LONG_KEY_BYTES_MAX + 1:
+        raise Invalid("invalid cursor; pass the cursor from the previous page unchanged")
+    return position, pieces
 
 
 def _lower(one: bytes, other: bytes) -> bytes:

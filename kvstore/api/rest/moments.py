@@ -1,18 +1,16 @@
-"""Keeps the reads of a REST scan, count or listing at one moment, where a cursor can carry it.
-
-A cursor holds one revision, so it keeps the moment of a range within one shard. Nothing pins that history.
+"""Keeps the pages of a REST scan, count or listing at one moment, which their cursors carry. Nothing pins its history.
 
 Invariant: `is_kept` is false for every page of a listing whose pages, taken together, may not be one moment.
 """
 
-from collections.abc import Awaitable, Callable, Mapping
-from dataclasses import dataclass
-from typing import Any, Self
+from collections.abc import Awaitable, Callable, Mapping, Sequence
+from typing import Any
 
 from kvstore.api.rest.arguments import flag_in, staleness_of
-from kvstore.api.rest.cursors import Span, decode_cursor
+from kvstore.api.rest.cursors import Span, encode_cursor, fits_cursor, moment_in
 from kvstore.base.errors import Compacted
 from kvstore.base.position import Position
+from kvstore.base.shards import Route
 from kvstore.operations import Counted, Page
 from kvstore.operations.past_reads import Step, resolve
 from kvstore.operations.snapshots import MomentTaken, SnapshotToken, TakeMoment
@@ -22,97 +20,50 @@ Read = tuple[Page | Counted, Span | None, int, int]
 """(page, what is left, applied index, age in ms)."""
 ReadAt = Callable[..., Awaitable[Read]]
 """Takes a span, and as `snapshot` the position to read it at, or None for the present."""
+Take = Callable[[TakeMoment], Awaitable[MomentTaken]]
+MOMENT_LOST = "the moment of the first page has left the history: begin again, or continue with consistent=false"
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class Paging:
-    """A request's place in its listing."""
+class ListingMoment:
+    """The reads of one request. The first must be of the whole `span`, which is what is left of the listing."""
 
-    span: Span  # what is left of the listing
-    piece: Span  # the part of that in the first shard
-    reach: Span  # the part that this request may read
-    reverse: bool
-    consistent: bool
-    is_first_page: bool
-    revision: int | None  # from the cursor
-    may_carry: bool  # the next cursor may hold a revision
+    def __init__(
+        self, query: Mapping[str, bytes], span: Span, routes: Sequence[Route], read: ReadAt, take: Take | None
+    ) -> None:
+        """Raises Invalid. `take` is None while some node would not understand a cursor with a moment."""
+        self._span, self._read, self._reverse = span, read, flag_in(query, "reverse")
+        self._is_first_page = "cursor" not in query
+        self._is_wanted = "consistent" not in query or flag_in(query, "consistent")
+        self._is_wanted &= staleness_of(query) == LINEARIZABLE
+        inside = [one.start for one in routes if span.start < one.start and (not span.end or one.start < span.end)]
+        self._carries = self._is_wanted and take is not None and (not self._is_first_page or fits_cursor(inside))
+        is_one_page = "delimiter" not in query and not flag_in(query, "count")
+        is_useful = self._carries or (self._is_wanted and not is_one_page)  # one request may read several shards
+        self._take = take if is_useful and self._is_first_page else None
+        self._position = None
+        if self._is_wanted and not self._is_first_page:
+            self._position = moment_in(span, query["cursor"], reverse=self._reverse)
+        self._is_named = False  # every request names the moment, so the cursor need not carry it
+        self._reads = 0
 
-    @classmethod
-    def of(cls, query: Mapping[str, bytes], span: Span, piece: Span, *, is_upgraded: bool) -> Self:
-        """Raises Invalid. Until the cluster `is_upgraded`, another node may not understand such a cursor."""
-        reverse, is_first_page = flag_in(query, "reverse"), "cursor" not in query
-        consistent = ("consistent" not in query or flag_in(query, "consistent")) and staleness_of(query) == LINEARIZABLE
-        return cls(
-            span=span,
-            piece=piece,
-            reach=span if flag_in(query, "count") or "delimiter" in query else piece,
-            reverse=reverse,
-            consistent=consistent,
-            is_first_page=is_first_page,
-            revision=None if is_first_page or not consistent else decode_cursor(query["cursor"], reverse=reverse)[1],
-            may_carry=consistent and is_upgraded,
-        )
+    def use_snapshot(self, snapshot: SnapshotToken) -> None:
+        self._position, self._carries = snapshot.position, False
+        self._is_named = self._is_wanted = True
 
-
-class SnapshotMoment:
-    """The reads of a request that names a snapshot."""
-
-    def __init__(self, read: ReadAt, snapshot: SnapshotToken) -> None:
-        self._read = read
-        self._snapshot = snapshot
-
-    async def read(self, span: Span, **options: Any) -> Read:
-        return await self._read(span, snapshot=self._snapshot, **options)
-
-    def revision_for(self, rest: Span | None) -> int | None:
-        """What the cursor carries."""
-        return None
-
-    def is_kept(self, rest: Span | None) -> bool:
-        return True
-
-
-class PastMoment(SnapshotMoment):
-    """The reads of a request that names a time."""
-
-    _paging: Paging
-
-    @classmethod
-    async def resolve(cls, paging: Paging, read: ReadAt, step: Step, time_ms: int) -> Self:
-        """The first page checks the time in every shard. A later one continues at its shard's revision."""
-        part, checks = paging.span if paging.is_first_page else paging.reach, paging.consistent and paging.is_first_page
-        snapshot = SnapshotToken(b"", b"", await resolve(step, part.start, part.end, time_ms, consistent=checks))
-        if paging.revision is not None:
-            start, end, _ = snapshot.first_part(paging.piece.start, paging.piece.end, reverse=paging.reverse)
-            snapshot.position.assign(start, end, paging.revision)
-        moment = cls(read, snapshot)
-        moment._paging = paging
-        return moment
-
-    def revision_for(self, rest: Span | None) -> int | None:
-        ahead = list(self._snapshot.position.within(rest.start, rest.end)) if rest and self._paging.may_carry else []
-        return ahead[-1 if self._paging.reverse else 0][2] if ahead else None
-
-    def is_kept(self, rest: Span | None) -> bool:
-        return self._paging.consistent
-
-
-class PresentMoment:
-    """The reads of any other request. The first must be of the whole span."""
-
-    def __init__(self, paging: Paging, read: ReadAt, take: Callable[[TakeMoment], Awaitable[MomentTaken]]) -> None:
-        span, self._read, self._reverse = paging.span, read, paging.reverse
-        self._take = take if paging.may_carry and paging.reach == span else None
-        self._position = None if paging.revision is None else Position([(span.start, paging.revision)], span.end)
-        self._is_first_read = self._is_whole = paging.is_first_page
+    async def use_time(self, step: Step, time_ms: int, reach: Span) -> None:
+        """The first page checks the time in every shard. `reach` is the part that this request may read."""
+        self._is_named = True
+        if self._position is None:
+            part, checks = self._span if self._is_first_page else reach, self._is_wanted and self._is_first_page
+            self._position = await resolve(step, part.start, part.end, time_ms, consistent=checks)
+            self._carries &= self._is_first_page
 
     async def read(self, span: Span, **options: Any) -> Read:
+        self._reads += 1
         if self._position is not None:
             return await self._read_at(self._position, span, options)
         result = page, rest, _, _ = await self._read(span, snapshot=None, **options)
-        is_first, self._is_first_read = self._is_first_read, False
-        self._is_whole = is_first and rest is None
-        if not is_first or rest is None or self._take is None:
+        if self._reads > 1 or rest is None or self._take is None:
             return result
         taken = await self._take(TakeMoment(0, span.start, span.end, 0, page.revision))
         if not taken.lasts:
@@ -127,16 +78,16 @@ class PresentMoment:
         try:
             return await self._read(span, snapshot=SnapshotToken(b"", b"", position), **options)
         except Compacted:
-            raise Compacted(
-                "the moment of the listing's first page has left the history: begin again, or continue with "
-                "consistent=false"
-            ) from None
+            if self._is_named:
+                raise
+            raise Compacted(MOMENT_LOST) from None
 
-    def revision_for(self, rest: Span | None) -> int | None:
-        pieces = [] if rest is None or self._position is None else list(self._position.within(rest.start, rest.end))
-        return pieces[0][2] if len(pieces) == 1 else None
+    def cursor(self, rest: Span | None) -> str | None:
+        return encode_cursor(rest, reverse=self._reverse, moment=self._position if self._carries else None)
 
     def is_kept(self, rest: Span | None) -> bool:
+        if self._is_named:
+            return self._is_wanted
         if self._position is None:
-            return self._is_whole
-        return rest is None or self.revision_for(rest) is not None
+            return self._is_first_page and self._reads <= 1 and rest is None
+        return self._carries or (self._is_first_page and rest is None)
