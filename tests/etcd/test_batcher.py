@@ -112,6 +112,18 @@ async def test_unknown_outcomes_and_rate_limits_are_not_retried():
 
 
 @simulated
+async def test_a_small_request_is_not_rate_limited_for_a_bulk_one_beside_it():
+    def respond(keys):
+        if keys != [b"small"]:
+            raise RateLimited
+        return keys
+
+    batcher, call = Batcher(), Service(respond).call()
+    bulk = batcher.write(call, NestedTxn(0, [], [Update(key, b"") for key in KEYS]))
+    assert await outcomes([bulk, *put_all(batcher, call, [b"small"])]) == [errors.TOO_MANY_REQUESTS, b"small"]
+
+
+@simulated
 async def test_operations_beyond_the_result_budget_are_retried_until_the_deadline():
     service = Service(lambda keys: keys[:8] + [ANSWERS_TOO_LARGE] * len(keys[8:]))
     assert await outcomes(put_all(Batcher(), service.call())) == KEYS

@@ -35,6 +35,7 @@ from kvstore.base.limits import (
     REQUEST_BYTES_MAX,
     SESSION_BYTES,
     SMALL_BYTES,
+    SMALL_FRAME_OPERATIONS,
 )
 from kvstore.base.memory import Memory
 from kvstore.base.pool import BULK, RENEWAL, SMALL, Pool
@@ -317,9 +318,7 @@ class Batcher:
             try:
                 results = await send(max(1, int((deadline - loop.time()) * 1_000)))
             except KVError as error:
-                if len(requests) > 1 and error.definite and type(error) in _CAUSED_BY_ONE:
-                    half = len(requests) // 2
-                    parts = requests[:half], requests[half:]
+                if all(parts := _divided(requests, error)):
                     await asyncio.gather(*[self._complete(part, mode, deadline) for part in parts])
                     return
                 results = [Failure(error.code, error.message, error.definite, error.reason)] * len(requests)
@@ -349,6 +348,18 @@ class Batcher:
         for seq, operation in enumerate(operations, low):
             operation.seq = seq
         return self._sessions.pop() if self._sessions else os.urandom(SESSION_BYTES), low
+
+
+def _divided(requests: list[_Request], error: KVError) -> tuple[list[_Request], list[_Request]]:
+    """The parts in which to repeat a refused call. If one is empty, the refusal concerns all its requests."""
+    if type(error) is errors.RateLimited:  # small requests do not wait for the debt of bulk work
+        small: list[_Request] = []
+        bulk: list[_Request] = []
+        for one in requests:
+            (small if traits.count((one.operation,)) <= SMALL_FRAME_OPERATIONS else bulk).append(one)
+        return small, bulk
+    half = len(requests) // 2 if error.definite and type(error) in _CAUSED_BY_ONE else 0
+    return requests[:half], requests[half:]
 
 
 async def _results_of(answer: Results | Refused | Resume, timeout_ms: int) -> list[Result]:
