@@ -226,7 +226,7 @@ _GAUGES: Mapping[str, tuple[str, str]] = {
     ),
     "kvstore_memory_bytes": ("kind", "Memory use: tables, records, session_answers, executed_keys, staged."),
     "kvstore_memory_budget_bytes": ("", "The node's memory budget, from --memory."),
-    "kvstore_pool_bytes": ("pool,kind", "The pools that buffers take their memory from: used, size, available."),
+    "kvstore_pool_bytes": ("pool,kind", "The pools from which buffers take memory: used, size, available, awaited."),
     "kvstore_pool_shed": ("pool", "Work that was refused because a pool, or its keyspace's share of it, was full."),
     "kvstore_keyspace_admitted_operations": ("keyspace", "Operations that this node admitted from clients."),
     "kvstore_keyspace_cost": ("keyspace", "Work that this node's replicas accepted. Writing one small key costs 1."),

@@ -56,6 +56,7 @@ def _add_pool_gauges(metrics: Metrics, memory: Memory) -> None:
     metrics.add_gauge("kvstore_pool_bytes", lambda: {f"{name},used": pool.used for name, pool in pools})
     metrics.add_gauge("kvstore_pool_bytes", lambda: {f"{name},size": pool.total for name, pool in pools})
     metrics.add_gauge("kvstore_pool_bytes", lambda: {f"{name},available": pool.available for name, pool in pools})
+    metrics.add_gauge("kvstore_pool_bytes", lambda: {"responses,awaited": memory.reads.awaited_bytes})
     metrics.add_gauge("kvstore_pool_shed", lambda: {name: pool.shed for name, pool in pools})
 
 

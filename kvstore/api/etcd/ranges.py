@@ -19,11 +19,12 @@ from msgspec.structs import replace
 from kvstore.api.etcd import errors
 from kvstore.api.etcd.batcher import Batcher
 from kvstore.api.etcd.ordering import InKeyOrder, Sorted
+from kvstore.api.etcd.read_again import ResponseDropped
 from kvstore.api.etcd.rpc import Call, RpcError, Status
 from kvstore.base.limits import MIB
 from kvstore.base.long_work import Slices
-from kvstore.base.memory import BULK_RESPONSE_BYTES, UNMETERED_BYTES, Memory
-from kvstore.base.pool import BEGUN, BULK, SMALL, Hold, Pool
+from kvstore.base.memory import UNMETERED_BYTES, Memory, response_lane
+from kvstore.base.pool import BEGUN, Hold, Pool
 from kvstore.operations.etcd import KeyValue, Range, Ranged, SortTarget
 
 LARGE_BYTES = 2 * MIB
@@ -92,21 +93,23 @@ class Budget:
         self.bytes_max = memory.response_bytes_max
         self._call = call
         self._holds = holds
+        self._reads = memory.reads
         self._memory = holds.enter_context(Hold(memory.responses, call.keyspace))
         self._large: Pool | None = large  # None once it has a slot
 
     async def resize(self, used: int) -> None:
-        """It never waits for memory, since two responses could then wait for each other's."""
+        """It never waits for memory, since two responses could then wait for each other's. Raises ResponseDropped."""
         self.used = used
         if used > self.bytes_max:
             text = f"kvstore: the response exceeds {self.bytes_max // MIB} MiB; set a limit and read in pages"
             raise RpcError(Status.RESOURCE_EXHAUSTED, text + ", or raise the node's --memory")
         call, memory = self._call, self._memory
-        if used > max(UNMETERED_BYTES, memory.amount):
-            lane = BEGUN if self._large is None else BULK if used > BULK_RESPONSE_BYTES else SMALL
-            if memory.pool.admit(call.keyspace, used - memory.amount, lane) is None:
-                raise errors.shed(call)
-            memory.resize(used)
+        granted = self._reads.granted_bytes
+        if used > max(UNMETERED_BYTES, granted + memory.amount):
+            lane = BEGUN if self._large is None else response_lane(used)
+            if not self._reads.has_room(call.keyspace, used - granted - memory.amount, lane):
+                raise ResponseDropped(self.bytes_max if granted else 2 * used)
+            memory.resize(used - granted)
         if used > LARGE_BYTES and self._large is not None:
             self._holds.enter_context(await slot_of(self._large, call))
             self._large = None
