@@ -65,7 +65,7 @@ async def test_a_ping_may_wait_behind_replies_that_move(api, channel, monkeypatc
     await results(channel, 1)
 
     def beat(undelivered):
-        monkeypatch.setattr(stream_socket, "waiting_bytes", lambda transport: undelivered)
+        monkeypatch.setattr(stream_socket, "undelivered_bytes", lambda transport: undelivered)
         served._heartbeat.cancel()
         served._on_heartbeat()
         return served._request.transport.is_closing()
