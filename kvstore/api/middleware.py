@@ -50,18 +50,6 @@ def edge(
         with in_flight.counted(request):
             return await respond(request, handler)
 
-    async def again(request: web.Request, handler: Handler, size: int, spent: float) -> web.StreamResponse:
-        """Repeat a GET once there is memory for its response."""
-
-        async def attempt() -> web.StreamResponse:
-            response = await (handler(request) if access is None else access.handle(request, handler))
-            _charge(request, response)
-            return response
-
-        query = {name: text.encode() for name, text in request.query.items() if name == "timeout_ms"}
-        seconds = timeout_of(request, query, Limits()) / 1_000 - spent
-        return await read_again(request.transport, request.match_info["keyspace"], size, seconds, attempt)
-
     async def respond(request: web.Request, handler: Handler) -> web.StreamResponse:
         started = now()
         try:
@@ -79,7 +67,7 @@ def edge(
                     dropped = no_room.size
                     del response
                 if dropped:
-                    response = await again(request, handler, dropped, now() - started)
+                    response = await _read_again(request, handler, access, dropped, now() - started)
             else:
                 response = preflight
         except web.HTTPException as error:
@@ -104,6 +92,21 @@ def edge(
         return response
 
     return around
+
+
+async def _read_again(
+    request: web.Request, handler: Handler, access: AccessControl | None, size: int, spent: float
+) -> web.StreamResponse:
+    """Repeat a GET once there is memory for its response."""
+
+    async def attempt() -> web.StreamResponse:
+        response = await (handler(request) if access is None else access.handle(request, handler))
+        _charge(request, response)
+        return response
+
+    query = {name: text.encode() for name, text in request.query.items() if name == "timeout_ms"}
+    seconds = timeout_of(request, query, Limits()) / 1_000 - spent
+    return await read_again(request.transport, request.match_info["keyspace"], size, seconds, attempt)
 
 
 def _charge(request: web.Request, response: web.StreamResponse) -> None:
