@@ -17,7 +17,7 @@ from kvstore.operations.two_phase import Prepare, Resolve
 from kvstore.remote.backup_scope import BackupScope
 from kvstore.remote.failure import CommandFailed
 from kvstore.replica.environment import Environment
-from kvstore.service import snapshots
+from kvstore.service import shard_range
 from kvstore.service.shards import Shards
 from kvstore.state import pins
 from tests.backup import accounts
@@ -237,7 +237,7 @@ def test_a_lock_that_was_not_held_throughout_is_taken_again(bank, monkeypatch):
         return result
 
     monkeypatch.setattr(Shards, "write", breaking)
-    monkeypatch.setattr(snapshots, "LOCK_SECONDS", 30)
+    monkeypatch.setattr(shard_range, "LOCK_SECONDS", 30)
     with bank.kv.snapshot() as view:
         assert (total(view), view.get("a")) == (900, b"99")
     assert len(attempts) > 1

@@ -30,7 +30,7 @@ def test_a_pipe_gets_no_default_limit(ctl, kv):
     assert ctl("scan", "--keys-only").stdout.split() == [*KEYS, "z/1"]
     assert ctl("ls").stdout.split() == [*KEYS, "z/"]
     assert [line.split()[0] for line in ctl("scan").stdout.splitlines()[2:]] == [*KEYS, "z/1"]
-    assert {one["key"] for one in ctl.json("history", "--prefix", "k")["changes"]} >= set(KEYS)
+    assert {one.get("key") for one in ctl.json("history", "--prefix", "k")["changes"]} >= set(KEYS)
 
 
 def test_runs_and_dead_letters_have_no_default_limit_either(ctl, kv):

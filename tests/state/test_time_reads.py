@@ -111,7 +111,7 @@ async def test_times_that_cannot_be_read():
     space.do(right, Restore(0, b"d", 1, [Item(b"d", b"restored", 1, 1, 1)]))
     message = f"oldest readable time is {format_ms(space.stamp + 1)}"
     with pytest.raises(Compacted, match=message):
-        await resolve(space.asking, b"", b"", before)
+        await resolve(space.asking, b"", b"", before, consistent=False)
     with pytest.raises(Compacted, match=message):
         space.ask(ScanPast(0, b"c", b"", revision=position.at(b"c"), time_ms=before))
     with pytest.raises(Compacted, match=message):
