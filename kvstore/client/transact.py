@@ -54,12 +54,12 @@ def _is_same_keyspace(own: Dispatcher, other: Dispatcher) -> bool:
     """False while either client has yet to learn its routes. Raises Invalid if the keyspaces differ."""
     if own is other:
         return True
-    if own._keyspace != other._keyspace:
-        raise Invalid(f"the transaction belongs to keyspace {own._keyspace!r}, not to {other._keyspace!r}")
+    if (name := own.origin.keyspace) != other.origin.keyspace:
+        raise Invalid(f"the transaction belongs to keyspace {name!r}, not to {other.origin.keyspace!r}")
     if own.routes.keyspace is None or other.routes.keyspace is None:
         return False
-    if (own._cluster, own.routes.keyspace) != (other._cluster, other.routes.keyspace):
-        raise Invalid(f"the transaction belongs to another cluster, or to another keyspace named {own._keyspace!r}")
+    if (own.cluster, own.routes.keyspace) != (other.cluster, other.routes.keyspace):
+        raise Invalid(f"the transaction belongs to another cluster, or to another keyspace named {name!r}")
     return True
 
 

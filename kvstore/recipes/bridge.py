@@ -11,7 +11,7 @@ from contextlib import suppress
 from dataclasses import dataclass
 from typing import Any, Concatenate, Self, cast, overload
 
-from kvstore.client import Client, SyncClient, SyncTransaction, Transaction
+from kvstore.client import Client, DiskFull, SyncClient, SyncTransaction, Transaction
 
 
 @dataclass(frozen=True)
@@ -98,6 +98,11 @@ class Resource[C: Client | SyncClient](Recipe[C], ABC):
 
     async def __aexit__(self, *_: object) -> None:
         await self._close(self._asynchronous())
+
+
+async def probe_room(kv: Client, refusal: DiskFull, key: bytes) -> None:
+    """Raise what the refused write would get now, without making it."""
+    await kv._probe_room(refusal, key)
 
 
 async def _after[T](read: Awaitable[object], work: Callable[[], Awaitable[T]]) -> T:

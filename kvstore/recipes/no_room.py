@@ -9,6 +9,7 @@ import asyncio
 from collections.abc import Callable
 
 from kvstore.client import Client, DiskFull, KeyspaceSuspended, KVError, SessionExpired
+from kvstore.recipes.bridge import probe_room
 from kvstore.recipes.tasks import first, spawn
 
 PROBE_SECONDS = 3.0  # between two probes, on average
@@ -47,7 +48,7 @@ async def _probe(kv: Client, refusal: DiskFull, key: bytes) -> bool:
     while True:
         await asyncio.sleep(PROBE_SECONDS * kv.random.uniform(0.5, 1.5))
         try:
-            await kv._probe_room(refusal, key)
+            await probe_room(kv, refusal, key)
         except KVError as error:
             if not error.is_final or isinstance(error, KeyspaceSuspended | SessionExpired):
                 continue

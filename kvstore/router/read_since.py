@@ -47,7 +47,8 @@ class ReadsSince:
         self._forwarder = forwarder
         self._ask_here = ask_here
         self._is_usable = is_usable
-        self._own = host.environment.config.advertise_address
+        self._environment = host.core.environment
+        self._own = self._environment.config.advertise_address
 
     def commit_first(self, shard: int, reply: ReplyTo, answer: Results | Refused) -> None:
         """Reply to another node after the iteration that sends the shard's commit index, if this node leads it."""
@@ -64,7 +65,7 @@ class ReadsSince:
         read = Read(*msgspec.structs.astuple(frame)[: len(Read.__struct_fields__)])
         if self._is_here(route.id, frame.revision):
             return await self._ask_here(read)
-        clock = self._host.environment.clock
+        clock = self._environment.clock
         began_ms = clock.boot_ms()
         address = await self._search(route, read, frame.revision)
         read.timeout_ms = max(1, read.timeout_ms - (clock.boot_ms() - began_ms))
@@ -80,7 +81,7 @@ class ReadsSince:
 
     async def _search(self, route: Route, read: Read, revision: int) -> str:
         """The address of the first replica that reports the revision. Raises Unavailable."""
-        timeout_ms = min(read.timeout_ms, int(SEARCH_MS_MAX * self._host.environment.config.timeout_scale))
+        timeout_ms = min(read.timeout_ms, int(SEARCH_MS_MAX * self._environment.config.timeout_scale))
         describe = msgspec.structs.replace(read, operations=_DESCRIBE, timeout_ms=timeout_ms)
         waits = [self._wait_here(route.id, revision)]
         waits += [self._wait_at(one, describe, revision) for _, one, _ in route.replicas if one != self._own]
