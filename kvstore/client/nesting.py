@@ -1,17 +1,20 @@
-"""Refuses a client's writes inside the function of one of its transactions.
+"""Refuses a client's writes inside the function of one of its transactions, and adds its reads to that transaction.
 
 Such a write would not be part of the transaction. It would be repeated with every attempt, and if it changed a key that
-the function has read, it would itself cause the next attempt.
+the function has read, it would itself cause the next attempt. A read that the commit did not validate would lose
+updates.
 
 Invariant: only the function's own context, and the tasks and threads that copy it, are affected, and only until the
            function returns.
 """
 
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from contextlib import contextmanager
 from contextvars import ContextVar
 
 from kvstore.client.dispatch.dispatcher import Dispatcher
+from kvstore.client.features.workspace import Workspace
+from kvstore.operations import Compare, Condition, Found
 
 NESTED = (
     "a write through the client inside a transaction's function would be repeated with each attempt: "
@@ -24,9 +27,10 @@ RUNNING: ContextVar[tuple[RunningFunction, ...]] = ContextVar("transaction funct
 class RunningFunction:
     """Marks the current context while a transaction's function runs."""
 
-    __slots__ = ("_outer", "dispatcher")
+    __slots__ = ("_outer", "dispatcher", "workspace")
 
-    def __init__(self, dispatcher: Dispatcher) -> None:
+    def __init__(self, dispatcher: Dispatcher, workspace: Workspace) -> None:
+        self.workspace = workspace
         self.dispatcher: Dispatcher | None = dispatcher  # identifies the client; None once the function has returned
         outer = self._outer = RUNNING.get()
         RUNNING.set((*filter(lambda one: one.dispatcher, outer), self) if outer else (self,))
@@ -43,6 +47,19 @@ def check_may_write(dispatcher: Dispatcher) -> None:
     for function in RUNNING.get():
         if function.dispatcher is dispatcher:
             raise RuntimeError(NESTED)
+
+
+def join_reads(dispatcher: Dispatcher, conditions: Iterable[Condition]) -> None:
+    """Have the innermost running transaction of this client validate what was read beside it. Raises TooLarge."""
+    for function in reversed(RUNNING.get()):
+        if function.dispatcher is dispatcher:
+            return function.workspace.join(conditions)
+    return None
+
+
+def unchanged(key: bytes, record: object) -> Compare:
+    """The condition that a read of the key would have the same result."""
+    return Compare(key, "mod_revision", "==", record.mod_revision if type(record) is Found else 0)
 
 
 @contextmanager

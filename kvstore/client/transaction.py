@@ -15,7 +15,7 @@ from kvstore.client.features.conditional import make_put
 from kvstore.client.features.folders import ChildOptions, plan
 from kvstore.client.features.workspace import ChildCursor, Cursor, Workspace, check_read_count
 from kvstore.client.keys import Bound, Key, Value, checked_key, keys_of, range_of, range_to_delete, to_bytes
-from kvstore.client.nesting import RUNNING, RunningFunction, check_may_write, writes_allowed
+from kvstore.client.nesting import RUNNING, RunningFunction, check_may_write, join_reads, writes_allowed
 from kvstore.client.quantities import LeaseRef
 from kvstore.client.transact import TransactCall
 from kvstore.operations import Delete, Found, Item, Page, Scan
@@ -63,6 +63,12 @@ class _Attempt:
         """For whatever keeps its keys in another client's keyspace. Raises Invalid, now or before the commit."""
         self._active()
         self._call.require_keyspace(submitter.dispatcher)
+
+    def _end(self, running: RunningFunction) -> None:
+        self._ended = True
+        running.end()
+        if RUNNING.get():
+            join_reads(self._call.submitter.dispatcher, self._workspace.conditions())
 
     def _checked[T](self, result: T) -> T:
         """The function's result, if the attempt may commit."""
@@ -141,7 +147,7 @@ class Transaction(_Attempt):
         return work
 
     async def _run[T](self, function: Callable[[Transaction], Awaitable[T] | T]) -> T:
-        running = RunningFunction(self._call.submitter.dispatcher)
+        running = RunningFunction(self._call.submitter.dispatcher, self._workspace)
         try:
             result = function(self)
             if inspect.isawaitable(result):
@@ -150,8 +156,7 @@ class Transaction(_Attempt):
             self._check_awaited()
             raise
         finally:
-            self._ended = True
-            running.end()
+            self._end(running)
         self._check_awaited()
         return self._checked(cast(T, result))
 
@@ -240,12 +245,11 @@ class SyncTransaction(_Attempt):
         return self._read(checked, missing, self._thread.call(self._call.fetch(missing)) if missing else [])
 
     def _run[T](self, function: Callable[[SyncTransaction], T]) -> T:
-        running = RunningFunction(self._call.submitter.dispatcher)
+        running = RunningFunction(self._call.submitter.dispatcher, self._workspace)
         try:
             result = function(self)
         finally:
-            self._ended = True
-            running.end()
+            self._end(running)
         if inspect.iscoroutine(result):
             result.close()
             raise TypeError(NOT_BLOCKING)

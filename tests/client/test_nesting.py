@@ -103,6 +103,31 @@ def test_reads_renewals_other_threads_and_other_clients_are_not_affected(cluster
     kv.revoke_lease(lease)
 
 
+BESIDE = {
+    "get": lambda kv: kv.get("a"),
+    "get_record": lambda kv: kv.get_record("a").value,
+    "get_many": lambda kv: kv.get_many(["absent", "a"])[1],
+    "nested get": lambda kv: kv.transact(lambda inner: inner.get("a")),
+    "nested scan": lambda kv: kv.transact(lambda inner: next(inner.scan()).value),
+}
+
+
+@pytest.mark.parametrize("name", BESIDE)
+def test_a_read_through_the_client_loses_no_update(cluster, kv, name):
+    seen = []
+
+    def increment(txn):
+        seen.append(int(BESIDE[name](kv)))
+        if len(seen) == 1:
+            other.incr("a", 10)
+        txn.get("a")  # a later read of the new value must not hide the conflict
+        txn.put("a", str(seen[-1] + 1))
+
+    with cluster.sync_client(timeout=30) as other:
+        kv.transact(increment)
+    assert (seen, kv.get("a")) == ([1, 11], b"12")
+
+
 def test_other_tasks_and_those_that_outlive_the_function_are_not_affected(kv):
     async def scenario(client):
         entered, returned, tasks = asyncio.Event(), asyncio.Event(), []

@@ -5,7 +5,7 @@ Invariant: `conditions` covers everything that a read has returned or skipped, b
 """
 
 from bisect import bisect_left, bisect_right, insort
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 
 from msgspec.structs import replace
 
@@ -59,6 +59,7 @@ class Workspace:
         self._writes: dict[bytes, Put | Delete] = {}  # each is later than any range delete that covers it
         self.range_deletes: list[DeleteRange] = []
         self._deleted = RangeSet()
+        self._joined: dict[object, Condition] = {}  # of reads through the client; see nesting.py
 
     # -- fetching
     def needs(self, key: bytes) -> bool:
@@ -88,6 +89,12 @@ class Workspace:
             check_read_count(len(self._read) + 1)
             self._read[key] = None
         return self._records.get(key)
+
+    def join(self, conditions: Iterable[Condition]) -> None:
+        """If a key is read twice, the first condition decides."""
+        for one in conditions:
+            self._joined.setdefault(one.key if isinstance(one, Compare) else len(self._joined), one)
+            check_read_count(len(self._joined))
 
     def write(self, operation: Put | Delete) -> None:
         if (earlier := self._writes.get(operation.key)) is None:
@@ -130,7 +137,11 @@ class Workspace:
             RangeIs(start, end, [(key, self._revision(key)) for key in _between(self._present, start, end)])
             for start, end in self.scanned
         ]
-        return [*(Compare(key, "mod_revision", "==", self._revision(key)) for key in keys), *ranges]
+        return [
+            *(Compare(key, "mod_revision", "==", self._revision(key)) for key in keys),
+            *ranges,
+            *self._joined.values(),
+        ]
 
     def _revision(self, key: bytes) -> int:
         record = self._records.get(key)
