@@ -333,6 +333,7 @@ class LeaseNotFound(NotFound):
 
 class RateLimited(Overloaded):
     reason = "rate_limited"
+    keyspace: str | None = None  # of the refused request; set by the client
 
 
 class ShareExceeded(Overloaded):

@@ -214,7 +214,8 @@ class _Slots:
     async def _settle(self, message: Message, error: BaseException | None) -> str:
         by_handler, source = message.handling.settling, self._source
         if refusal := no_room.refusal_in(self._kv, error):
-            self._warn(message, f"does not count, and waits for room ({refusal}); `fence=message` passes a quota")
+            hint = "; `fence=message` passes a quota" if isinstance(refusal, DiskFull) else ""
+            self._warn(message, f"does not count, and waits for room ({refusal}){hint}")
             await self._wait_for_room(message, refusal)
             error = None
         try:
@@ -235,7 +236,7 @@ class _Slots:
                 raise
             return "settled"
 
-    async def _wait_for_room(self, message: Message, refusal: DiskFull) -> None:
+    async def _wait_for_room(self, message: Message, refusal: no_room.Refusal) -> None:
         """The slot waits even if its claim is gone: it would only run the handler again, for the next message."""
         extending = spawn(self._keep_hidden(message))
         try:

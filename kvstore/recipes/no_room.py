@@ -3,34 +3,40 @@
 Claims pass a full quota or disk, but the work's own writes may not. Counting such attempts would turn a whole backlog
 into dead letters and failed runs, which frees nothing. Repeating them would repeat their other effects. So the work
 keeps its claim, and a transaction that writes nothing asks for it whether there is room.
+
+The keyspace's rate limit is no failure of the work either. Nothing can ask about that, so the work only pauses.
 """
 
 import asyncio
 from collections.abc import Callable
 
-from kvstore.client import Client, DiskFull, KeyspaceSuspended, KVError, SessionExpired
+from kvstore.client import Client, DiskFull, KeyspaceSuspended, KVError, RateLimited, SessionExpired
 from kvstore.recipes.bridge import probe_room
 from kvstore.recipes.tasks import first, spawn
 
 PROBE_SECONDS = 3.0  # between two probes, on average
+THROTTLED_SECONDS = 10.0  # on average; the pause leaves the rate to the attempts that are further along
 STOP_SECONDS = 0.25  # between two looks at whether the wait is still wanted
 
 
-def any_refusal_in(error: BaseException | None) -> DiskFull | None:
-    """The store's refusal, if the error is one or a group of nothing else. Applications may raise DiskFull too."""
+Refusal = DiskFull | RateLimited
+
+
+def any_refusal_in(error: BaseException | None) -> Refusal | None:
+    """The store's refusal, if the error is one or a group of nothing else. Applications may raise these too."""
     if isinstance(error, BaseExceptionGroup):
         refusals = [any_refusal_in(one) for one in error.exceptions]
         return refusals[0] if all(refusals) else None
-    return error if isinstance(error, DiskFull) and error.keyspace is not None else None
+    return error if isinstance(error, Refusal) and error.keyspace is not None else None
 
 
-def refusal_in(kv: Client, error: BaseException | None) -> DiskFull | None:
-    """Another keyspace's quota is an ordinary failure: one full tenant must not stop a queue that serves many."""
+def refusal_in(kv: Client, error: BaseException | None) -> Refusal | None:
+    """Another keyspace's limit is an ordinary failure: one tenant must not stop a queue that serves many."""
     refusal = any_refusal_in(error)
     return refusal if refusal and (not refusal.reason or refusal.keyspace == kv.keyspace) else None
 
 
-async def wait_for_room(kv: Client, refusal: DiskFull, key: bytes, is_stopped: Callable[[], bool]) -> bool:
+async def wait_for_room(kv: Client, refusal: Refusal, key: bytes, is_stopped: Callable[[], bool]) -> bool:
     """Return True once the refused write would pass, or False once `is_stopped()`.
 
     `key` is one that the caller may write, and that counts as new data. It stands for a write of another process.
@@ -44,7 +50,10 @@ async def wait_for_room(kv: Client, refusal: DiskFull, key: bytes, is_stopped: C
         probing.cancel()
 
 
-async def _probe(kv: Client, refusal: DiskFull, key: bytes) -> bool:
+async def _probe(kv: Client, refusal: Refusal, key: bytes) -> bool:
+    if isinstance(refusal, RateLimited):
+        await asyncio.sleep(THROTTLED_SECONDS * kv.random.uniform(0.5, 1.5))
+        return True
     while True:
         await asyncio.sleep(PROBE_SECONDS * kv.random.uniform(0.5, 1.5))
         try:

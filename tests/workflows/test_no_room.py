@@ -6,7 +6,7 @@ from collections import Counter
 import pytest
 from prometheus_client import CollectorRegistry
 
-from kvstore.client import Client, DiskFull, QuotaExceeded
+from kvstore.client import Client, DiskFull, Put, QuotaExceeded
 from kvstore.recipes import Queue
 from kvstore.recipes.no_room import refusal_in
 from kvstore.workflows import RunCancelled, RunFailed, Worker, compensate, current, step, wait_signal, workflow
@@ -90,6 +90,41 @@ async def test_steps_run_once_at_a_quota_and_once_when_there_is_room(cluster, kv
         assert metric(worker, "steps_waiting_for_room") == 0
     assert calls == dict.fromkeys(kinds, 2)
     assert set(await kv.get_many(kinds)) == {b"done"}
+
+
+async def exceed_the_rate(kv, name):
+    """The first three attempts are refused."""
+    calls[name] += 1
+    while calls[name] <= 3:
+        await kv.batch([Put(0, b"%d" % number, b"") for number in range(100)], timeout=0.5)
+
+
+@step(retries=1)
+async def throttled():
+    await exceed_the_rate(current().kv, "step")
+
+
+@workflow
+async def throttling():
+    await throttled()
+
+
+@pytest.mark.slow
+@simulated
+async def test_a_rate_limit_uses_up_no_attempts(cluster, kv, runs):
+    jobs = Queue(kv, "jobs", max_attempts=2)
+    await jobs.enqueue("one")
+    await cluster._cluster.configure_keyspace({"rate_limit": 50})
+    await let_pass(3)
+
+    async def handle(message):
+        await exceed_the_rate(kv, "handler")
+
+    async with Worker(kv, [throttling]), jobs.consume(handle):
+        await runs.start(throttling, id="run")
+        await let_pass(90)
+        assert (await runs.describe("run")).status == "completed"
+    assert (calls, (await jobs.counts()).dead) == ({"step": 4, "handler": 4}, 0)
 
 
 @step(transactional=True)

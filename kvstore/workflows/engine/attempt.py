@@ -82,7 +82,7 @@ class Attempt:
         if self._step.threaded:
             self._thread = concurrent.futures.Future[None]()  # running while a thread is inside the step
             self._committing = concurrent.futures.Future[None]()  # either that thread starts it, or the loop cancels it
-        self.refusal: DiskFull | None = None  # set if the attempt does not count, because it found no room
+        self.refusal: no_room.Refusal | None = None  # set if the attempt does not count, because it found no room
         self._leaving_hook = False  # on the event loop
         self._expiry: TimeoutError | None = None  # a timeout that has left the step as a cancellation
         self._awaited: asyncio.Future[Entry] | None = call.future  # None once the attempt has ended
@@ -190,8 +190,9 @@ class Attempt:
             return None
         except Exception as error:
             await self._progress.save()
-            if not isinstance(error, self._step.no_retry):
-                self.refusal = no_room.refusal_in(self._journal.kv, error)
+            refusal = None if isinstance(error, self._step.no_retry) else no_room.refusal_in(self._journal.kv, error)
+            if isinstance(refusal, DiskFull) or self._step.retries:  # under a rate limit, it may repeat many times
+                self.refusal = refusal
             return None if self.refusal else self._failed(error)
 
     async def _commit(self) -> Entry | None:
@@ -208,7 +209,7 @@ class Attempt:
                 continue
             except Exception as error:
                 causes = (error, error.__cause__, error.__context__)
-                if refusal := next(filter(None, map(no_room.any_refusal_in, causes)), None):
+                if isinstance(refusal := next(filter(None, map(no_room.any_refusal_in, causes)), None), DiskFull):
                     self.refusal = refusal  # of the commit, or raised before it: either way, nothing was applied
                     return None
                 if any(map(is_outage, causes)):
