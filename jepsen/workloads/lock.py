@@ -52,7 +52,8 @@ class FencedLock(CrossShard):
             holder = await exits.enter_async_context(self.connect()) if pause else client
             lock = Lock(holder, self.slot(op.key + LOCK_DISTANCE), ttl=ttl, timeout=ACQUIRE_SECONDS_MAX)
             try:
-                await exits.enter_async_context(lock)
+                await lock.acquire()
+                exits.push_async_callback(lock.release)  # a `with` block would raise LockLost, and hide the outcome
                 count = int(await holder.get(key) or 0)
             except KVError as error:
                 raise NotDone(error.message) from None  # the counter was not written
