@@ -34,6 +34,8 @@ def each_form(name, value):
         ("value_encoding", "base64"),
         ("expires", {"seconds": 5}),
         ("lease", 7),
+        ("db", 1),
+        ("label", "prod"),
     ],
 )
 def test_a_field_with_a_meaning_is_refused_unless_it_is_ignored(name, value):
@@ -166,3 +168,24 @@ def test_parts_are_counted_as_the_parsers_would_find_them(monkeypatch):
         row, layout = text() + text() + "a", csv_input.Layout(rng.choice(",^]\\"), padded=rng.random() < 0.5)
         cells = next(csv_input.csv.reader([row], delimiter=layout.delimiter, skipinitialspace=layout.padded))
         assert csv_input._separators(row, layout) == len(cells) - 1, (row, layout)
+
+
+@pytest.mark.parametrize(
+    ("rows", "as_csv", "as_text"),
+    [
+        ('a\t"hello"\n', [(b"a", b"hello")], [(b"a", b'"hello"')]),
+        ('a\t"Open\nb\t5"\n', [(b"a", b"Open\nb\t5")], [(b"a", b'"Open'), (b"b", b'5"')]),
+        ("a\t\\N\n", [(b"a", b"\\N")], [(b"a", b"\\N")]),
+    ],
+)
+def test_a_row_between_tabs_that_reads_in_two_ways_needs_its_quoting(rows, as_csv, as_text):
+    data = f"key\tvalue\n{rows}".encode()
+    with pytest.raises(CommandFailed, match=r":2: .*--quoting"):
+        read(data)
+    assert read(data, quoting="csv") == read(data.replace(b"key\tvalue", b'"key"\t"value"')) == as_csv
+    assert read(data, quoting="none") == as_text
+
+
+def test_a_spreadsheets_quotes_need_no_option():
+    data = b'key|value\na|"{""n"": 1}"\nb|"one, two"\nc|"two\nlines"\nd|"x|y"\n'
+    assert [value for _, value in read(data)] == [b'{"n": 1}', b"one, two", b"two\nlines", b"x|y"]

@@ -2,6 +2,8 @@
 
 Invariant: the header row decides the separator, and a row with another number of fields is an error. A value that
            contains an unquoted separator is therefore never silently cut short.
+Invariant: programs write tabs and bars with quotes, without them, or with backslashes. A row that reads differently in
+           those ways is an error, unless the header or `--quoting` says which applies.
 """
 
 import csv
@@ -9,6 +11,7 @@ import re
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass
 from itertools import islice
+from typing import Literal
 
 from kvstore.base.decoding import BOM
 from kvstore.base.limits import MIB
@@ -17,6 +20,8 @@ from kvstore.cli.text_input import RECORD_CHARS_MAX, RECORD_PARTS_MAX, TextInput
 from kvstore.cli.transfer.other_fields import PAIR_FIELDS, STORED_FIELDS, meaning_of
 
 _DELIMITERS = ",;\t|"
+QUOTINGS = ("csv", "none")
+_ESCAPE = re.compile(r"\\[\\ntrN]")  # as PostgreSQL and MySQL write them
 _HEADER_CHARS_MAX = 1 * MIB  # of a line that is searched for the header or the separator
 _TTL_COLUMN = re.compile(r"ttl[\W_]*ms[)\]]?")  # such as "TTL (ms)"
 
@@ -27,6 +32,7 @@ class Layout:
     columns: tuple[str, ...] = ("key", "value")
     header_line: int = 0  # 0 = no header
     padded: bool = False  # as in "key, value": spaces after a separator are not data
+    quoting: str | None = None  # one of QUOTINGS; None = not known
 
 
 def _cells(line: str, delimiter: str) -> list[str]:
@@ -51,7 +57,8 @@ def find_header(head: Sequence[str], delimiter: str | None) -> Layout | None:
             if names == ["key", "value"]:
                 if columns.count("ttl_ms") > 1:
                     raise UnreadableInput(number, "the CSV header has more than one ttl_ms column")
-                return Layout(candidate, columns, number, padded=f"{candidate} " in line)
+                quoting = "csv" if line.lstrip(BOM).startswith('"') else None
+                return Layout(candidate, columns, number, padded=f"{candidate} " in line, quoting=quoting)
             if set(names) == {"key", "value"}:
                 raise UnreadableInput(number, "the CSV header has more than one key or value column")
     return None
@@ -74,6 +81,9 @@ def rows(
             warn(number, f"ignoring the text above the CSV header on line {layout.header_line}")
     start, size, cells_seen = layout.header_line + 1, 0, 0
     kept = [(index, name) for index, name in enumerate(layout.columns) if name in STORED_FIELDS or meaning_of(name)]
+    is_unclear = layout.quoting is None and layout.delimiter in "\t|"
+    separator = re.escape(layout.delimiter)
+    needless_quotes = re.compile(rf'(?:^|{separator})"[^",\r\n{separator}]*+"(?:{separator}|\s*$)')
 
     def lines() -> Iterator[str]:
         nonlocal size, cells_seen
@@ -83,6 +93,8 @@ def rows(
             if size >= RECORD_CHARS_MAX:
                 raise UnreadableInput(start, f"the row is longer than {RECORD_CHARS_MAX} bytes; is a quote missing?")
             line = line.lstrip(BOM) if starts_row else line
+            if is_unclear and starts_row and needless_quotes.search(line):
+                raise _unclear(start, "a cell is in quotes that may be part of its text")
             if (
                 size > RECORD_PARTS_MAX and layout.delimiter in line
             ):  # a row goes on in the next line only inside quotes
@@ -92,9 +104,14 @@ def rows(
             yield line
 
     csv.field_size_limit(RECORD_CHARS_MAX)
-    reader = csv.reader(lines(), delimiter=layout.delimiter, skipinitialspace=layout.padded, strict=True)
+    quoting: Literal[0, 3] = csv.QUOTE_NONE if layout.quoting == "none" else csv.QUOTE_MINIMAL
+    reader = csv.reader(
+        lines(), delimiter=layout.delimiter, skipinitialspace=layout.padded, quoting=quoting, strict=True
+    )
     try:
         for cells in reader:
+            if is_unclear:
+                _require_clear([cells[index] for index, _ in kept if index < len(cells)], cells, layout, start)
             if any(cell.strip(" \t\x1a") for cell in cells):
                 yield start, _fields(cells, layout, kept, start, warn)
             start, size, cells_seen = layout.header_line + reader.line_num + 1, 0, 0
@@ -102,8 +119,21 @@ def rows(
         raise UnreadableInput(start, f"CSV is malformed: {error}; check the quotes") from None
 
 
+def _require_clear(stored: list[str], cells: list[str], layout: Layout, line: int) -> None:
+    if any(layout.delimiter in cell.partition("\n")[2] for cell in cells):
+        raise _unclear(line, "quotes enclose lines that may be rows of their own")
+    if layout.delimiter == "\t" and any(map(_ESCAPE.search, stored)):
+        raise _unclear(line, "a backslash may begin an escape, which is not decoded (export such data as CSV)")
+
+
+def _unclear(line: int, cause: str) -> UnreadableInput:
+    return UnreadableInput(line, f"{cause}; give --quoting csv if quotes enclose cells, or --quoting none if not")
+
+
 def _separators(line: str, layout: Layout) -> int:
     """Counts those outside quotes, up to one more than RECORD_PARTS_MAX."""
+    if layout.quoting == "none":
+        return line.count(layout.delimiter)
     separator, padding = re.escape(layout.delimiter), " *+" if layout.padded else ""
     cells = re.finditer(rf'{padding}(?:"(?:[^"]++|"")*+"?)?[^{separator}]*+({separator})?', line)
     return sum(cell.start(1) >= 0 for cell in islice(cells, RECORD_PARTS_MAX + 1))

@@ -8,7 +8,7 @@ Invariant: "key" and "value" are decoded from base64 only if --format says so, o
 import json
 import re
 from collections.abc import Callable, Iterator
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Any, NamedTuple
 
 from kvstore.base.decoding import BOM
@@ -52,6 +52,7 @@ class ImportOptions:
     encoding: str | None = None
     delimiter: str | None = None
     no_header: bool = False
+    quoting: str | None = None
     ignore_field: tuple[str, ...] = ()
     allow_partial: bool = False
     allow_empty_values: bool = False
@@ -117,6 +118,7 @@ class RecordParser:
             find_layout = csv_input.headerless if options.no_header else csv_input.find_header
             if layout := find_layout(head, options.delimiter):
                 self._format, self._has_header = "csv", layout.header_line > 0
+                layout = replace(layout, quoting=options.quoting or layout.quoting)
                 return (_Entry(*row) for row in csv_input.rows(self._text, layout, self._warn))
             if is_csv and content:
                 raise UnreadableInput(1, _CSV_ADVICE)

@@ -22,6 +22,7 @@ from kvstore.cli.progress import ProgressLine
 from kvstore.cli.render import print_json
 from kvstore.cli.target import Target, kvctl_command
 from kvstore.cli.transfer.bulk import Import
+from kvstore.cli.transfer.csv_input import QUOTINGS
 from kvstore.cli.transfer.etcd_options import EtcdOptions, etcd_options
 from kvstore.cli.transfer.import_formats import FORMATS, ImportOptions
 from kvstore.cli.transfer.import_reader import Reader
@@ -97,6 +98,7 @@ def _ignorable(_context: click.Context, _parameter: click.Parameter, names: tupl
 @click.option("--format", type=click.Choice(FORMATS), default="auto", help="The format of the records. [auto]")
 @click.option("--encoding", metavar="NAME", callback=_encoding, help="The text encoding. [UTF-8, UTF-16 or UTF-32]")
 @click.option("--delimiter", metavar="CHAR", callback=_delimiter, help="The CSV separator. [detected]")
+@click.option("--quoting", type=click.Choice(QUOTINGS), help="Whether quotes enclose CSV cells, or are their text.")
 @click.option("--no-header", is_flag=True, help="FILE is CSV with two columns, key and value, and no header row.")
 @click.option(
     "--ignore-field",
@@ -140,8 +142,8 @@ async def import_command(
         return
     if file is None:
         raise click.UsageError("Missing argument 'FILE', or --from-etcd")
-    if (options.delimiter or options.no_header) and options.format not in ("auto", "csv"):
-        raise click.UsageError("--delimiter and --no-header only apply to CSV")
+    if (options.delimiter or options.no_header or options.quoting) and options.format not in ("auto", "csv"):
+        raise click.UsageError("--delimiter, --quoting and --no-header only apply to CSV")
     async with _opened(file) as source:
         start = source.tell() if _size_of(source) is not None else 0  # standard input may have been read in part
         reader = Reader(source, "stdin" if file == "-" else file, from_line, skip_bad, options)

@@ -22,11 +22,13 @@ _MEANINGS = {
         "marks encoded data; put base64 in key_base64 and value_base64"
     ),
     re.compile(r"^(is ?)?(deleted|tombstone)( ?at)?$"): "marks a deleted key, and an import deletes nothing",
+    re.compile(r"^(db|database|keyspace|label|namespace)$"): "may tell equal keys apart; put it into the key",
 }
 """By the words of a field's name."""
 _UNSET = frozenset(
-    ("", "0", "0.0", "-1", "false", "no", "none", "null", "never", "[]", "{}", "utf-8", "utf8", "text", "plain")
-)
+    ("", "0", "0.0", "-1", "false", "no", "none", "null", "never", "[]", "{}", "utf-8", "utf8", "text", "plain",
+     "default")
+)  # fmt: skip
 
 
 def meaning_of(name: str) -> str:
