@@ -100,6 +100,11 @@ class Resource[C: Client | SyncClient](Recipe[C], ABC):
         await self._close(self._asynchronous())
 
 
+def check_may_write(kv: Client) -> None:
+    """Raises RuntimeError inside the function of one of the client's transactions."""
+    kv._writer()
+
+
 async def probe_room(kv: Client, refusal: DiskFull, key: bytes) -> None:
     """Raise what the refused write would get now, without making it."""
     await kv._probe_room(refusal, key)

@@ -3,19 +3,30 @@
 Invariant: `key` and `token` come only from a ticket that was granted, since a waiter's key would pass a fence too.
 Invariant: a block ends normally only if its lease was valid at the end, and the release did not find the key missing.
            The key is written once, so it cannot have been missing in between.
+Invariant: a task or thread that was refused because the object is in use releases nothing, even in a `finally`.
 """
 
+import asyncio
 import os
-from collections.abc import Iterator
+import threading
+from collections.abc import Callable, Coroutine, Iterator
 from contextlib import contextmanager
-from typing import ClassVar
+from contextvars import ContextVar
+from typing import Any, ClassVar
+from weakref import WeakSet
 
 from kvstore.client import Client, Lease, SyncClient, SyncLease, TooLarge
 from kvstore.recipes.arguments import checked_name, checked_timeout, encoded
-from kvstore.recipes.bridge import Resource, bridged, bridged_open
+from kvstore.recipes.bridge import Resource, bridged, bridged_open, check_may_write
 from kvstore.recipes.ticket import LockLost, Ticket
 
 VALUE_BYTES_MAX = 1024  # waiters read each other's values
+
+_THREAD: ContextVar[threading.Thread | None] = ContextVar("the calling thread of a SyncClient", default=None)
+
+
+def _caller() -> object:
+    return _THREAD.get() or asyncio.current_task()
 
 
 class Contender[C: Client | SyncClient](Resource[C]):
@@ -50,6 +61,17 @@ class Contender[C: Client | SyncClient](Resource[C]):
         self._ticket: Ticket | None = None  # waiting or holding
         self._granted: Ticket | None = None  # kept after a release, so that late fenced writes raise FenceLost
         self._process = 0  # that acquired it
+        self._user: object = None  # the task or thread that the ticket is for
+        self._refused = WeakSet[object]()  # others, since their last attempt
+
+    def _run(self, work: Callable[[Client], Coroutine[Any, Any, Any]], *, opens: bool = False) -> Any:
+        if not isinstance(self._kv, SyncClient):
+            return super()._run(work, opens=opens)
+        token = _THREAD.set(threading.current_thread())  # the work gets a copy of this context
+        try:
+            return super()._run(work, opens=opens)
+        finally:
+            _THREAD.reset(token)
 
     @property
     def key(self) -> bytes:
@@ -106,9 +128,14 @@ class Contender[C: Client | SyncClient](Resource[C]):
 
     async def _open(self, kv: Client, timeout: float | None = None) -> None:
         timeout = self._timeout if timeout is None else checked_timeout(timeout)
+        caller = _caller()
         if self._ticket is not None:
+            if caller is not self._user:
+                self._refused.add(caller)
             raise RuntimeError(f"this {type(self).__name__} is in use: create one for each task or thread")
-        kv._writer()  # raises inside a transaction's function
+        check_may_write(kv)
+        self._refused.discard(caller)
+        self._user = caller
         ticket = self._ticket = Ticket(kv, self._prefix, self._value, self._ttl, self._lease)
         try:
             await ticket.wait_granted(timeout)
@@ -118,8 +145,8 @@ class Contender[C: Client | SyncClient](Resource[C]):
         self._granted, self._process = ticket, os.getpid()
 
     async def _close(self, kv: Client) -> None:
-        if self._ticket is not None:
-            kv._writer()
+        if self._ticket is not None and _caller() not in self._refused:
+            check_may_write(kv)
             await self._leave(self._ticket)
 
     async def _leave(self, ticket: Ticket) -> None:
@@ -127,7 +154,7 @@ class Contender[C: Client | SyncClient](Resource[C]):
             await ticket.leave()
         finally:
             if self._ticket is ticket:
-                self._ticket = None
+                self._ticket = self._user = None
 
 
 class Lock[C: Client | SyncClient](Contender[C]):

@@ -5,6 +5,7 @@ import runpy
 import signal
 import subprocess
 import sys
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
 from pathlib import Path
 from urllib.parse import unquote
@@ -74,6 +75,35 @@ def test_misuse(node, kv):
         assert not lock.wait_lost(0)
         kv.close()
         assert lock.lost
+
+
+def test_a_caller_that_was_refused_a_shared_lock_does_not_release_it(kv):
+    def careless(lock):
+        try:
+            lock.acquire()
+        finally:
+            lock.release()
+
+    async def in_tasks(client):
+        async def careless_task():
+            try:
+                await shared.acquire()
+            finally:
+                await shared.release()
+
+        async with Lock(client, "shared", 60) as shared:
+            with pytest.raises(RuntimeError, match="in use"):
+                await asyncio.create_task(careless_task())
+            assert not shared.lost
+
+    kv.run(in_tasks)
+    with ThreadPoolExecutor(1) as other:
+        with Lock(kv, "shared", 60) as lock:
+            with pytest.raises(RuntimeError, match="in use"):
+                other.submit(careless, lock).result()
+            assert not lock.lost
+        other.submit(careless, lock).result()  # once it has acquired the lock, it releases it
+    assert kv.count(prefix="shared/") == 0
 
 
 def test_leaving_a_block_whose_lock_was_lost_raises(kv):
