@@ -109,5 +109,6 @@ def check_past_read(read: PastRead) -> None:
 def too_old(time_ms: int, oldest_ms: int) -> str:
     return (
         f"{format_ms(time_ms)} is before the retained history: the oldest readable time is {format_ms(oldest_ms)}. "
-        "History starts again when a keyspace is created or restored, and when history is turned on"
+        "History starts again when a keyspace is created or restored, and when history is turned on. "
+        "A full disk shortens it"
     )
