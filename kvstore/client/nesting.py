@@ -13,8 +13,9 @@ from contextlib import contextmanager
 from contextvars import ContextVar
 
 from kvstore.client.dispatch.dispatcher import Dispatcher
+from kvstore.client.features.walks import ReadPage
 from kvstore.client.features.workspace import Workspace
-from kvstore.operations import Compare, Condition, Found
+from kvstore.operations import Compare, Condition, Found, Page, RangeIs, Scan
 
 NESTED = (
     "a write through the client inside a transaction's function would be repeated with each attempt: "
@@ -42,11 +43,15 @@ class RunningFunction:
         self.dispatcher, self._outer = None, ()
 
 
+def is_running(dispatcher: Dispatcher) -> bool:
+    """Whether the caller is inside a function of one of this client's transactions."""
+    return any(function.dispatcher is dispatcher for function in RUNNING.get())
+
+
 def check_may_write(dispatcher: Dispatcher) -> None:
     """Raises RuntimeError. Hot paths call it only if `RUNNING` is not empty."""
-    for function in RUNNING.get():
-        if function.dispatcher is dispatcher:
-            raise RuntimeError(NESTED)
+    if is_running(dispatcher):
+        raise RuntimeError(NESTED)
 
 
 def join_reads(dispatcher: Dispatcher, conditions: Iterable[Condition]) -> None:
@@ -60,6 +65,17 @@ def join_reads(dispatcher: Dispatcher, conditions: Iterable[Condition]) -> None:
 def unchanged(key: bytes, record: object) -> Compare:
     """The condition that a read of the key would have the same result."""
     return Compare(key, "mod_revision", "==", record.mod_revision if type(record) is Found else 0)
+
+
+async def joined_page(dispatcher: Dispatcher, read_page: ReadPage, scan: Scan) -> Page:
+    """Read a page for the running transaction. Its validation also makes the pages of a scan one moment."""
+    start, end = scan.start, scan.end  # sending clips the scan to a shard
+    page = await read_page(scan)
+    if page.cursor is not None:
+        start, end = (page.cursor, end) if scan.reverse else (start, page.cursor)
+    if not end or start < end:
+        join_reads(dispatcher, [RangeIs(start, end, sorted([(one.key, one.mod_revision) for one in page.items]))])
+    return page
 
 
 @contextmanager

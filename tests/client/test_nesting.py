@@ -107,6 +107,9 @@ BESIDE = {
     "get": lambda kv: kv.get("a"),
     "get_record": lambda kv: kv.get_record("a").value,
     "get_many": lambda kv: kv.get_many(["absent", "a"])[1],
+    "scan": lambda kv: next(kv.scan(page_keys=1)).value,
+    "reverse scan": lambda kv: list(kv.scan(reverse=True, page_keys=1))[-1].value,
+    "children": lambda kv: next(kv.children()).value,
     "nested get": lambda kv: kv.transact(lambda inner: inner.get("a")),
     "nested scan": lambda kv: kv.transact(lambda inner: next(inner.scan()).value),
 }
@@ -126,6 +129,21 @@ def test_a_read_through_the_client_loses_no_update(cluster, kv, name):
     with cluster.sync_client(timeout=30) as other:
         kv.transact(increment)
     assert (seen, kv.get("a")) == ([1, 11], b"12")
+
+
+@pytest.mark.parametrize(("options", "counts"), [({}, [1, 2]), ({"max_staleness": 0}, [1])])
+def test_a_count_through_the_client_is_validated_unless_it_is_exempt(cluster, kv, options, counts):
+    seen = []
+
+    def number(txn):
+        seen.append(kv.count(end="c", **options))
+        if len(seen) == 1:
+            other.put("b", "")
+        txn.put("total", str(seen[-1]))
+
+    with cluster.sync_client(timeout=30) as other:
+        kv.transact(number)
+    assert seen == counts
 
 
 def test_other_tasks_and_those_that_outlive_the_function_are_not_affected(kv):

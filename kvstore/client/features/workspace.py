@@ -60,6 +60,7 @@ class Workspace:
         self.range_deletes: list[DeleteRange] = []
         self._deleted = RangeSet()
         self._joined: dict[object, Condition] = {}  # of reads through the client; see nesting.py
+        self._joined_keys = 0  # in its ranges
 
     # -- fetching
     def needs(self, key: bytes) -> bool:
@@ -94,7 +95,8 @@ class Workspace:
         """If a key is read twice, the first condition decides."""
         for one in conditions:
             self._joined.setdefault(one.key if isinstance(one, Compare) else len(self._joined), one)
-            check_read_count(len(self._joined))
+            self._joined_keys += max(1, len(one.keys)) if isinstance(one, RangeIs) else 0
+            check_read_count(max(len(self._joined), self._joined_keys))
 
     def write(self, operation: Put | Delete) -> None:
         if (earlier := self._writes.get(operation.key)) is None:
