@@ -10,18 +10,20 @@ Invariant: only a pin that yields keeps the history, so a scan makes no write wa
 
 import asyncio
 import weakref
-from collections.abc import Callable
-from contextlib import suppress
+from collections.abc import AsyncIterator, Callable
+from contextlib import asynccontextmanager, suppress
 from copy import copy
+from functools import partial
 
 from kvstore.base.errors import Compacted, Invalid, KVError
+from kvstore.base.limits import SCAN_BYTES_MAX, SCAN_KEYS_MAX
 from kvstore.base.position import Position
 from kvstore.client.answers import unexpected
 from kvstore.client.dispatch.submitter import Submitter
 from kvstore.client.features import ranges
-from kvstore.client.features.walks import Reader, ReadPage, Walk
+from kvstore.client.features.walks import KeyWalk, Reader, ReadPage, Walk
 from kvstore.client.snapshot import HistoryPin, Snapshot, page_at
-from kvstore.operations import Count, Counted, Page, Scan
+from kvstore.operations import Count, Counted, Item, Page, Scan
 from kvstore.operations.snapshots import MomentTaken, SnapshotToken, TakeMoment
 from kvstore.wire.stream import LINEARIZABLE
 
@@ -49,9 +51,15 @@ class Moment:
     async def fix(self, page: Page | Counted) -> bool:
         """Returns whether the first scan's result, which has a cursor, is of this moment."""
         assert page.cursor is not None
+        await self.begin(page.revision)
+        read = (page.cursor, self._first.end) if self._first.reverse else (self._first.start, page.cursor)
+        return all(revision == page.revision for _, _, revision in self._position.within(*read))
+
+    async def begin(self, preferred: int | None = None) -> None:
+        """In place of `fix`, if nothing has been read."""
         start, end = self._first.start, self._first.end
         try:
-            taken = await self._take(page.revision)
+            taken = await self._take(preferred)
         except Invalid:  # the cluster version is below 0.7.0
             self._pin = await Snapshot(self._submitter, self._submitter, start, end, self._timeout).__aenter__()
             self._position = SnapshotToken.decode(self._pin.token).position
@@ -62,8 +70,6 @@ class Moment:
                 self._pin = await self._new_pin().__aenter__()
                 taken = await self._take(None)
             self._position = Position(taken.pieces, end)
-        read = (page.cursor, end) if self._first.reverse else (start, page.cursor)
-        return all(revision == page.revision for _, _, revision in self._position.within(*read))
 
     async def _take(self, preferred: int | None) -> MomentTaken:
         request = TakeMoment(0, self._first.start, self._first.end, 0, preferred)
@@ -91,6 +97,20 @@ class Moment:
             return await page_at(self._submitter, lambda: token, scan, keys_only=keys_only, timeout=self._timeout)
         except Compacted as error:
             raise Compacted(MOMENT_LOST) from error
+
+    def scan(self, start: bytes, end: bytes, *, limit: int | None = None) -> Reader[Item]:
+        walk = KeyWalk(
+            (start, end), after=None, limit=limit, reverse=False, page_keys=SCAN_KEYS_MAX, page_bytes=SCAN_BYTES_MAX
+        )
+        return Reader(walk, partial(self.read, keys_only=False))
+
+    async def count(self, start: bytes, end: bytes) -> int:
+        cursor: bytes | None = start
+        total = 0
+        while cursor is not None:
+            page = await self.read(Scan(0, cursor, end), keys_only=True)
+            total, cursor = total + len(page.items), page.cursor
+        return total
 
     async def close(self) -> None:
         keeping, pin, self._keeping, self._pin = self._keeping, self._pin, None, None
@@ -150,14 +170,23 @@ async def count(submitter: Submitter, start: bytes, end: bytes, timeout: float |
     first: Counted = await ranges.step(submitter, Count(0, start, end), LINEARIZABLE, timeout)
     if first.cursor is None:
         return first.count
-    moment = Moment(submitter, Scan(0, start, end), timeout)
+    async with _closing(Moment(submitter, Scan(0, start, end), timeout)) as moment:
+        counted, rest = (first.count, first.cursor) if await moment.fix(first) else (0, start)
+        return counted + await moment.count(rest, end)
+
+
+@asynccontextmanager
+async def one_moment(submitter: Submitter, start: bytes, end: bytes) -> AsyncIterator[Moment]:
+    """For several reads within a range."""
+    async with _closing(Moment(submitter, Scan(0, start, end), None)) as moment:
+        await moment.begin()
+        yield moment
+
+
+@asynccontextmanager
+async def _closing(moment: Moment) -> AsyncIterator[Moment]:
     try:
-        cursor: bytes | None
-        total, cursor = (first.count, first.cursor) if await moment.fix(first) else (0, start)
-        while cursor is not None:
-            page = await moment.read(Scan(0, cursor, end), keys_only=True)
-            total, cursor = total + len(page.items), page.cursor
+        yield moment
         await moment.close()
-        return total
     finally:
         moment.close_soon()

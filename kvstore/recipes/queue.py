@@ -28,6 +28,7 @@ from kvstore.client import (
     TooLarge,
     Transaction,
 )
+from kvstore.client.moment import one_moment
 from kvstore.recipes.arguments import checked_count, checked_name, checked_seconds, checked_timeout, encoded
 from kvstore.recipes.bridge import Recipe, bridged, finish_in
 from kvstore.recipes.consumer import Consumer
@@ -218,19 +219,22 @@ class Queue[C: Client | SyncClient](Recipe[C]):
 
     @bridged
     async def counts(self, kv: Client) -> QueueCounts:
-        """Count the messages in each state. This is not a snapshot, and takes time in proportion to the backlog."""
+        """Count the messages in each state at one moment. This takes time in proportion to the backlog."""
         ready = delayed = claimed = dead = 0
-        for partition in await self._load(kv):
-            now, end = partition.due_key(int(kv.time() * MICROSECONDS)), partition.due + b"\xff"
-            held = early = 0
-            async for item in kv.scan(prefix=partition.claims, consistent=False):
-                held += item.value >= now
-            async for item in kv.scan(start=now, end=end, limit=PAGE_KEYS, consistent=False):
-                early += not state_of(item).timed  # from a producer whose clock is ahead
-            ready += await kv.count(start=partition.due, end=now, consistent=False) + early
-            delayed += max(await kv.count(start=now, end=end, consistent=False) - held - early, 0)
-            claimed += held
-            dead += await kv.count(prefix=partition.dead, consistent=False)
+        if partitions := await self._load(kv):
+            async with one_moment(kv._opened(), partitions[0].claims, partitions[-1].seen) as moment:
+                microseconds = int(kv.time() * MICROSECONDS)
+                for partition in partitions:
+                    now, end = partition.due_key(microseconds), partition.due + b"\xff"
+                    held = early = 0
+                    async for item in moment.scan(partition.claims, partition.claims + b"\xff"):
+                        held += item.value >= now
+                    async for item in moment.scan(now, end, limit=PAGE_KEYS):
+                        early += not state_of(item).timed  # from a producer whose clock is ahead
+                    ready += await moment.count(partition.due, now) + early
+                    delayed += await moment.count(now, end) - held - early
+                    claimed += held
+                    dead += await moment.count(partition.dead, partition.dead + b"\xff")
         return QueueCounts(ready, delayed, claimed, dead)
 
     @bridged

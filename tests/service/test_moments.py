@@ -14,6 +14,7 @@ from kvstore.base.versions import ClusterVersion, Feature
 from kvstore.client import moment
 from kvstore.operations import Put, Txn
 from kvstore.operations.two_phase import Resolve
+from kvstore.recipes import Queue, QueueCounts
 from kvstore.service.moments import _overlapping, _Wanted
 from tests.service.commit.world import Hold, run
 
@@ -302,3 +303,24 @@ async def test_a_restart_keeps_what_past_reads_need(world, kv):
     assert await total_at(kv, after) == 800
     with pytest.raises(NotOneMoment):
         await total_at(kv, before)
+
+
+@with_client
+async def test_the_counts_of_a_queue_are_of_one_moment(world, kv):
+    """Each message is replaced by another, often in an earlier partition, so the queue is never empty."""
+    queue = Queue(kv, "q", partitions=4)
+    await queue.enqueue("first")
+
+    async def replace(message, txn):
+        await queue.ack(message, txn=txn)
+        await queue.enqueue("next", txn=txn)
+
+    async def relay():
+        for _ in range(40):
+            await kv.transact(functools.partial(replace, await queue.claim()))
+
+    relaying, seen = asyncio.create_task(relay()), set()
+    while not relaying.done():
+        seen.add(await queue.counts())
+    await relaying
+    assert seen == {QueueCounts(1, 0, 0, 0), QueueCounts(0, 0, 1, 0)}
