@@ -177,7 +177,6 @@ async def count(submitter: Submitter, start: bytes, end: bytes, timeout: float |
 
 @asynccontextmanager
 async def one_moment(submitter: Submitter, start: bytes, end: bytes) -> AsyncIterator[Moment]:
-    """For several reads within a range."""
     async with _closing(Moment(submitter, Scan(0, start, end), None)) as moment:
         await moment.begin()
         yield moment

@@ -28,7 +28,6 @@ from kvstore.client import (
     TooLarge,
     Transaction,
 )
-from kvstore.client.moment import one_moment
 from kvstore.recipes.arguments import checked_count, checked_name, checked_seconds, checked_timeout, encoded
 from kvstore.recipes.bridge import Recipe, bridged, finish_in
 from kvstore.recipes.consumer import Consumer
@@ -222,7 +221,7 @@ class Queue[C: Client | SyncClient](Recipe[C]):
         """Count the messages in each state at one moment. This takes time in proportion to the backlog."""
         ready = delayed = claimed = dead = 0
         if partitions := await self._load(kv):
-            async with one_moment(kv._opened(), partitions[0].claims, partitions[-1].seen) as moment:
+            async with kv._one_moment(partitions[0].claims, partitions[-1].seen) as moment:
                 microseconds = int(kv.time() * MICROSECONDS)
                 for partition in partitions:
                     now, end = partition.due_key(microseconds), partition.due + b"\xff"
