@@ -28,7 +28,8 @@ KEYS = [b"a", b"b", b"c", b"c" * 600, b"c" * 600 + b"d", b"e", b"f"]
 
 
 class Model:
-    def __init__(self, revision):
+    def __init__(self, revision, *, has_history):
+        self.has_history = has_history
         self.records = {}
         self.damaged = set()
         self.revision = revision
@@ -36,14 +37,14 @@ class Model:
     def get(self, key):
         return LOST if key in self.damaged else self.records.get(key)
 
-    def apply(self, needed, condition, changes):
+    def apply(self, needed, condition, changes, retimed=None):
         """`changes` has values, None for a delete, or functions of the old record. Return whether it ran."""
         if self.damaged.intersection(needed):
             return LOST
         if not condition(self.records):
             return False
         changes = {key: value for key, value in changes.items() if value is not None or key in self.records}
-        self.revision += bool(changes)
+        self.revision += bool(changes) or (self.has_history and retimed in self.records)
         for key, value in changes.items():
             old = self.records.pop(key, None)
             created, version = (old.create_revision, old.version) if old and key not in self.damaged else (0, 0)
@@ -80,7 +81,7 @@ def random_write(rng, model, *, etcd):
         (Cas(0, key, value, revision), [key], unchanged, {key: value}),
         (Cas(0, key, None, revision), [key], unchanged, {key: None}),
         (Incr(0, key, 1), [key], always, {key: lambda old: b"%d" % (int(old.value if old else 0) + 1)}),
-        (SetTtl(0, key, 3_600_000), [key], always, {}),
+        (SetTtl(0, key, 3_600_000), [key], always, {}, key),  # history records the new TTL
         (Batch(0, [Put(0, key, value), Put(0, other, value)]), [], always, {key: value, other: value}),
         (Batch(0, [Put(0, key, value), Delete(0, other)]), [], always, {key: value, other: None}),
         (Batch(0, [Put(0, other, value), Cas(0, key, value, revision)]), [key], unchanged, {key: value, other: value}),
@@ -133,7 +134,7 @@ async def test_writes_follow_the_model_through_damage_and_crashes(settings, seed
     monkeypatch.setattr("kvstore.storage.state.lookup.TOGETHER_KEYS_MIN", (8, 1)[seed % 2])
     rng = random.Random(seed)
     async with only_copy(settings, seed=seed) as copy:
-        model = Model(copy.node.replica.state.revision)
+        model = Model(copy.node.replica.state.revision, has_history=settings.retains)
         for _ in range(80):
             choice, intact = rng.random(), sorted(model.records.keys() - model.damaged)
             if choice < 0.2 and intact:
