@@ -159,7 +159,13 @@ def test_the_kubernetes_pods_form_a_cluster(compose):
     shell, option, script = container["command"]  # the init container's work goes before it
 
     def pod(name):
-        fields, variables = {"metadata.name": name, "metadata.namespace": "test", "spec.nodeName": name}, {}
+        fields = {
+            "metadata.name": name,
+            "metadata.namespace": "test",
+            "spec.nodeName": name,
+            "status.podIPs": "10.0.0.1",
+        }
+        variables = {}
         for one in container["env"]:
             value = one.get("value") or fields[one["valueFrom"]["fieldRef"]["fieldPath"]]
             variables[one["name"]] = re.sub(r"\$\((\w+)\)", lambda found: variables[found[1]], value)
