@@ -84,7 +84,7 @@ def damage(
     if Fault.POWER_CUT in faults:
         if why := disk.lacking():
             raise click.UsageError(f"{why}; leave {Fault.POWER_CUT} out of --fault")
-        namespaces.leave_mounts()  # or another process's new namespace could keep a disk mounted, with its power cut
+        namespaces.leave_mounts()  # so that no disk stays mounted if this process is killed
     seed = random.SystemRandom().randrange(1 << 32) if seed is None else seed
     program = _program(checkout or Path(kvstore.__file__).parent.parent, scrub_seconds)
     folder = out or Path("jepsen-runs") / f"{datetime.now():%Y%m%d-%H%M%S}-damage-{seed}"

@@ -39,6 +39,9 @@ class Disk:
     def unmount(self) -> None:
         """Unmount the disk. Its users must have exited."""
         _run("umount", str(self.path))
+        # This detaches the copies in other mount namespaces. While one exists, `mount` reuses the stopped file system.
+        self.path.rmdir()
+        self.path.mkdir()
 
     def cut_power(self) -> None:
         """Discard unsynced data and fail all later writes."""

@@ -33,6 +33,8 @@ class SmallFileSystem:
 
     def unmount(self) -> None:
         _run("umount", str(self.mount_point))
+        self.mount_point.rmdir()  # detaches the copies in other mount namespaces
+        self.mount_point.mkdir()
 
     def cut_power(self) -> None:
         descriptor = os.open(self.mount_point, os.O_RDONLY)
