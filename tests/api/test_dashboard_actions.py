@@ -326,6 +326,7 @@ async def test_a_grant_on_runs_gives_their_buttons_and_a_double_click_is_one(sta
     await page.evaluate("for (const _ of [1, 2]) document.getElementById('run-signal').requestSubmit()")
     await says(page, "#run-entries", "again")
     await double_click("#run-cancel", "#confirm", "Cancel run r1 in keyspace staging?")
+    assert await page.evaluate("document.activeElement.id") == "confirm-no"
     await page.keyboard.press("Enter")  # declines
     await page.click("text=Runs in staging")
     await page.click("#runs-switch")
