@@ -3,15 +3,18 @@
 A fork that does not fit one transaction is first stored as a run that is being deleted. Nobody lists or executes that,
 and retention removes it if its creator dies.
 
-Invariant: the source is only read. The transaction that starts the fork requires the source's record to be unchanged,
-           and the journal of a finished or paused run changes only on the way to another record.
+Invariant: the transaction that starts the fork requires the source's record to be unchanged, and the journal of a
+           finished or paused run changes only on the way to another record.
+Invariant: a compensation belongs to one run. That transaction ends a paused source whose rollback has not begun, and
+           the fork takes its compensations over. Any other fork only inherits them, and never runs them.
 Invariant: a fork has a wake key. Without one, a worker takes a run that was never claimed to have no journal.
 """
 
 import math
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 from typing import NamedTuple
 
+from msgspec import msgpack
 from msgspec.structs import replace
 
 from kvstore.base.errors import Invalid, Unavailable
@@ -20,16 +23,18 @@ from kvstore.operations import Put, TxnOperation
 from kvstore.runs import control
 from kvstore.runs.errors import RolledBack, RunConflict
 from kvstore.runs.keys import RunKeys
-from kvstore.runs.records import FINISHED, Entry, Run, encode
+from kvstore.runs.records import FINISHED, Entry, Failure, Message, Run, encode
 from kvstore.runs.retry import BATCH_OPERATIONS, Branches, cleanup_of
 from kvstore.runs.rules import GUARD, rules_of
 from kvstore.runs.store import Contents, Store, find, require, scan
 from kvstore.runs.ticks import tick_id, tick_of
-from kvstore.runs.transitions import Stored, Transition, create, move, new_run, with_status
+from kvstore.runs.transitions import Stored, Transition, create, deliver, move, new_run, with_status
 
 BATCH_BYTES = 512 * KIB
 STAGED_MS = 3_600_000  # after which retention deletes a fork that was never completed
 POSITIONS_SHOWN_MAX = 10
+REPLACED = "Forked"  # the type of the error of a source that its fork has ended
+_INHERITED = "inherited"  # the position of the patch whose value is that of `inherited_outcomes`
 _STEPS = ("step", "child")
 _CALLS = (*_STEPS, "now", "sleep", "signal")  # any other entry that has an order ends the code or follows its end
 
@@ -50,33 +55,50 @@ def default_id(source: str, unique: str) -> str:
     return unique if tick is None else tick_id(unique, int(tick.timestamp()))
 
 
+def inherited_outcomes(journal: Mapping[str, Entry]) -> int:
+    """The order of the last outcome of another run, or 0. That run owns what the code registers before the next one."""
+    entry = journal.get(_INHERITED)
+    return msgpack.decode(entry.value, type=int) if entry and entry.value else 0
+
+
 async def start(store: Store, fork: Fork, *, nonce: str, now: int, trace: str = "") -> bool:
     """Return False if the id already belongs to a fork of this source. Raises Invalid, RunNotFound or RunConflict."""
     _check(fork)
     if await _exists(store, fork, now):
         return False
     source = await require(store, fork.source)
-    if (status := source.run.status) not in FINISHED and status != "paused":
-        raise RunConflict(f"run {fork.source!r} is {status}: only a finished or paused run can be forked")
+    if source.run.error == _replaced_by(fork.id):
+        return False
+    _check_status(source.run, fork)
     keys = RunKeys(fork.source)
     contents = Contents.of(keys, [item async for item in scan(store, keys.prefix, end=keys.chunks)])
     kept = kept_entries(source.run, contents, fork)
     if not fork.force:
         await _require_children_finished(store, contents)
+        if source.run.status == "paused":
+            _require_replaceable(source.run, contents, kept)
     run = replace(_new_run(source.run, contents, fork, nonce, now), trace=trace)
+    arguments, of_source = contents.input or b"", Transition([source.unchanged()], [])
+    if source.run.status == "paused" and not _has_compensated(contents):
+        of_source |= await _end(store, source.run, fork, now)
+        kept += _inheritance(run, kept, inherited_outcomes(contents.journal))
+        run = replace(run, claims=1, clean_claim=1)  # so that even an early cancellation goes to a worker, to be undone
+    else:
+        kept += _inheritance(run, kept, math.inf)
     batches = list(_batches(RunKeys(fork.id), kept, contents))
-    arguments, unchanged = contents.input or b"", Transition([source.unchanged()], [])
     if len(batches) == 1:
-        plans = [unchanged | create(run, arguments) | Transition([], batches[0])]
+        plans = [of_source | create(run, arguments) | Transition([], batches[0])]
     else:
         staged = with_status(run, "cancelled", now, deleting=True, expires_at=now + STAGED_MS)
         own = Transition([Stored(staged, encode(staged)).unchanged()], [])
         plans = [create(staged, arguments), *(own | Transition([], batch) for batch in batches)]
-        plans[-1] = unchanged | plans[-1] | Transition([], move(staged, run))
+        plans[-1] = of_source | plans[-1] | Transition([], move(staged, run))
     for plan in plans:
         if (await store.txn(*plan, [])).failed is not None:
             if (other := await find(store, fork.id)) and not other.run.deleting and await _exists(store, fork, now):
                 return False
+            if changed := await find(store, fork.source):
+                _check_status(changed.run, fork)
             raise Unavailable(f"run {fork.source!r} or the id {fork.id!r} changed while it was forked: fork it again")
     return True
 
@@ -104,14 +126,73 @@ def kept_entries(source: Run, contents: Contents, fork: Fork) -> list[Entry]:
     completed = {one.id for one in contents.inbox if (one.kind, one.name) == ("child", "completed")}
     unseen = [entry for entry in journal if step.order and not entry.order and entry.position in completed]
     kept += [replace(entry, status="waiting", finished_at=None) for entry in unseen if branches.is_independent(entry)]
-    rolled_back = any(one.kind == "compensation" for one in journal) or cleanup_of(source, journal)
+    rolled_back = _has_compensated(contents) or cleanup_of(source, journal)
     if rolled_back and not fork.force and any(entry.kind in _STEPS for entry in kept):
         raise RolledBack(
             f"run {source.id!r} ran compensations or cleanup, which may have undone the steps whose results the fork "
             "would keep: fork from its first step, or force the fork"
         )
-    # Arguments may differ in the fork, if only by its id.
-    return [one for one in journal if one.kind in ("patch", GUARD)] + [replace(one, arguments=0) for one in kept]
+    decisions = [one for one in journal if one.kind in ("patch", GUARD) and one.position != _INHERITED]
+    return decisions + [replace(one, arguments=0) for one in kept]  # these may differ in the fork, if only by its id
+
+
+def _inheritance(run: Run, kept: list[Entry], until: float) -> list[Entry]:
+    """Marks the kept outcomes up to the order `until` as another run's. Without a step, they have nothing to undo."""
+    if not until or not any(entry.kind in _STEPS and entry.order <= until for entry in kept):
+        return []
+    # The children whose messages are copied give the fork its first new outcomes.
+    last = max(entry.order for entry in kept) + sum(entry.status == "waiting" for entry in kept)
+    time, value = run.created_at, msgpack.encode(min(last, until))
+    return [Entry(_INHERITED, "patch", "inherited outcomes", "completed", time, time, value=value, rules=run.rules)]
+
+
+def _has_compensated(contents: Contents) -> bool:
+    return any(entry.kind == "compensation" for entry in contents.journal.values())
+
+
+def _replaced_by(fork_id: str) -> Failure:
+    return Failure(REPLACED, f"the fork {fork_id!r} has taken over its work and its compensations")
+
+
+async def _end(store: Store, source: Run, fork: Fork, now: int) -> Transition:
+    """It never expires, since only workers know its retention. It leaves its parent, whose retry would revive it."""
+    error = _replaced_by(fork.id)
+    plan = Transition([], move(source, with_status(source, "cancelled", now, error=error, parent=None)))
+    parent = await find(store, source.parent.id) if source.parent else None
+    if parent and source.parent and parent.run.nonce == source.parent.nonce and not parent.run.deleting:
+        plan |= deliver(parent, Message("child", now, source.parent.position, "cancelled", error=error))
+    return plan
+
+
+def _check_status(source: Run, fork: Fork) -> None:
+    if source.status not in FINISHED and source.status != "paused":
+        raise RunConflict(f"run {source.id!r} is {source.status}: only a finished or paused run can be forked")
+    if source.status == "cancelled" and source.error and source.error.type == REPLACED and not fork.force:
+        raise RunConflict(f"run {source.id!r} has ended, and {source.error.message}: fork that run, or force the fork")
+
+
+def _require_replaceable(source: Run, contents: Contents, kept: list[Entry]) -> None:
+    """The fork ends its paused source, so nobody would ever undo work that the fork does not know."""
+    positions = {entry.position for entry in kept}
+    children = {one.id for one in contents.inbox if (one.kind, one.name) == ("child", "completed")}
+    discarded = (
+        entry
+        for entry in contents.journal.values()
+        if entry.kind in _STEPS
+        and entry.position not in positions
+        and (entry.status == "completed" or entry.position in children)
+    )
+    if _has_compensated(contents):
+        problem = "is paused in its rollback"
+    elif source.parent is not None:
+        problem = f"is a child of {source.parent.id!r}, which would not get the fork's result"
+    elif entry := next(discarded, None):
+        problem = f"has completed {entry.kind} {entry.name!r}, which the fork would neither keep nor undo"
+    elif source.error and source.error.type in ("WorkerCrashed", "RunStuck"):
+        problem = "may have been interrupted in a step or a compensation, which the fork would not know"
+    else:
+        return
+    raise RunConflict(f"run {source.id!r} {problem}: retry or cancel it, or force the fork")
 
 
 async def _require_children_finished(store: Store, contents: Contents) -> None:
@@ -168,21 +249,22 @@ def _new_run(source: Run, contents: Contents, fork: Fork, nonce: str, now: int) 
 
 
 def _batches(keys: RunKeys, entries: list[Entry], contents: Contents) -> Iterator[list[TxnOperation]]:
-    """Signals are read in order of revision and then of key, so one with a lower key begins another transaction."""
+    """Any signal that the entries have not read may have answered a step that runs again, and is left out."""
     puts = [Put(0, keys.entry(entry.position), encode(entry)) for entry in entries]
     awaited = {entry.position for entry in entries if entry.status == "waiting"}
     puts += [
         Put(0, keys.child(one.id), encode(one)) for one in contents.inbox if one.kind == "child" and one.id in awaited
     ]
-    signals = (replace(one, error=None) for one in contents.inbox if one.kind == "signal")
-    puts += [Put(0, keys.signal(signal.id), encode(signal)) for signal in signals]
+    read = {entry.ref for entry in entries if entry.kind == "signal"}
+    puts += [
+        Put(0, keys.signal(one.id), encode(one)) for one in contents.inbox if one.kind == "signal" and one.id in read
+    ]
     batch: list[TxnOperation] = []
-    size, last = 0, b""
+    size = 0
     for put in puts:
-        overtakes = put.key < last and last.startswith(keys.inbox)
-        if len(batch) == BATCH_OPERATIONS or size >= BATCH_BYTES or overtakes:
+        if len(batch) == BATCH_OPERATIONS or size >= BATCH_BYTES:
             yield batch
             batch, size = [], 0
         batch.append(put)
-        size, last = size + len(put.value), put.key
+        size += len(put.value)
     yield [*batch, Put(0, keys.wake, b"")]

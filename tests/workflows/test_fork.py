@@ -148,20 +148,23 @@ async def test_a_step_that_was_given_up_runs_again(cluster, kv, runs):
 
 
 @simulated
-async def test_signals_are_copied_in_order_and_consumed_once(cluster, kv, runs):
+async def test_a_fork_keeps_only_the_signals_that_its_kept_entries_read(cluster, kv, runs):
     @workflow
     async def approved():
         first = await wait_signal("n")
         await a()
-        return [first, *[await wait_signal("n") for _ in range(4)]]
+        return [first, await wait_signal("n")]
 
     await runs.start(approved, id="r")
-    for number, signal_id in enumerate("mzbya"):
-        await runs.signal("r", "n", number, signal_id=signal_id)
+    for signal_id in ("kept", "stale", "unread"):
+        await runs.signal("r", "n", signal_id, signal_id=signal_id)
     async with Worker(kv, [approved]):
-        assert await runs.result("r") == [0, 1, 2, 3, 4]
-        assert await forked(runs, "r", "a", fork_id="f") == ([0, 1, 2, 3, 4], "a")
-    assert not await runs.signal("f", "n", 9, signal_id="z")
+        assert await runs.result("r") == ["kept", "stale"]
+        await reach(cluster, runs, await runs.fork("r", from_step="a", fork_id="f"), "waiting")
+        assert [(one.id, one.consumed) for one in (await runs.describe("f")).signals] == [("kept", True)]
+        assert not await runs.signal("f", "n", "again", signal_id="kept")
+        assert await runs.signal("f", "n", "new", signal_id="stale")
+        assert await runs.result("f") == ["kept", "new"]
 
 
 @workflow
@@ -186,8 +189,10 @@ async def test_a_source_that_was_rolled_back_needs_force(cluster, kv, runs):
         broken.clear()
         with pytest.raises(RunConflict, match="ran compensations"):
             await runs.fork("r", from_step="b")
-        assert await forked(runs, "r", "b", force=True) == (None, "b")
-        assert await forked(runs, "r", "a") == (None, "ab")
+        for from_step, force, steps in (("b", True, "b"), ("a", False, "ab")):
+            done.clear()
+            await runs.signal(again := await runs.fork("r", from_step=from_step, force=force), "go")
+            assert (await runs.result(again), "".join(done)) == (None, steps)
 
 
 @simulated
@@ -231,8 +236,8 @@ async def test_a_paused_run_is_forked_onto_corrected_code(cluster, kv, runs):
             await sealing.result(await sealing.start(faulty, "secret", True, id="r"))
     async with Worker(kv, [faulty, corrected], codec=Xor(5)):
         done.clear()
-        assert await sealing.result(await runs.fork("r", from_step="b", version=2)) == "secret"
-        assert (done, (await runs.describe("r")).status) == (["d"], "paused")
+        assert await sealing.result(await runs.fork("r", from_step="b", version=2, force=True)) == "secret"
+        assert (done, (await runs.describe("r")).status) == (["d"], "cancelled")
 
 
 @simulated
@@ -397,3 +402,110 @@ async def test_cleanup_after_the_failure_counts_as_a_rollback(cluster, kv, runs)
         await runs.result(await runs.fork(source, from_step="a"))
         await runs.result(await runs.fork(source, from_step="b", force=True))
     assert "".join(done) == "au" + "abu" + "bu"
+
+
+def booking(**options):
+    """`x` undoes `a`, and `y` undoes `b`."""
+    undo_a, undo_b = named("x"), named("y")
+
+    @workflow(**options)
+    async def book():
+        await a()
+        compensate(undo_a)
+        await b()
+        compensate(undo_b)
+        await c()
+
+    return book
+
+
+async def stopped(runs, run_id):
+    """The status in which the run stops, and the steps that have completed since the last call."""
+    with suppress(RunFailed, RunCancelled, RunPaused):
+        await runs.result(run_id)
+    steps = "".join(done)
+    done.clear()
+    return (await runs.describe(run_id)).status, steps
+
+
+async def paused_at(runs, book, name):
+    broken.add(name)
+    assert (await stopped(runs, await runs.start(book, id="r")))[0] == "paused"
+    broken.clear()
+
+
+@simulated
+async def test_a_fork_takes_over_a_paused_source_with_its_compensations_and_its_slot(cluster, kv, runs):
+    async with Worker(kv, [book := booking(on_error="pause", concurrency=1)]):
+        await paused_at(runs, book, "b")
+        broken.add("c")
+        assert await stopped(runs, await runs.fork("r", from_step="b", fork_id="f")) == ("paused", "b")
+        with pytest.raises(RunCancelled, match="the fork 'f' has taken over"):
+            await runs.result("r")
+        assert not await runs.cancel("r")
+        for refused in (runs.retry("r"), runs.fork("r", from_step="b")):
+            with pytest.raises(RunConflict):
+                await refused
+        await runs.cancel("f")
+        await reach(cluster, runs, "f", "cancelled")
+        assert done == ["y", "x"]
+        await runs.delete("f")
+        assert await runs.fork("r", from_step="b", fork_id="f") == "f"
+        assert [run.id for run in await runs.list()] == ["r"]
+
+
+@simulated
+async def test_a_fork_that_is_cancelled_before_it_begins_runs_the_compensations_that_it_took_over(cluster, kv, runs):
+    async with Worker(kv, [book := booking(on_error="pause", concurrency=1)]):
+        await paused_at(runs, book, "b")
+    await runs.cancel(await runs.fork("r", from_step="b", fork_id="f"))
+    async with Worker(kv, [book]):
+        assert await stopped(runs, "f") == ("cancelled", "x")
+
+
+@simulated
+async def test_of_concurrent_forks_only_one_takes_over(cluster, kv, runs):
+    async with Worker(kv, [book := booking(on_error="pause")]):
+        for batch_operations in (500, 1):
+            await paused_at(runs, book, "c")
+            with mock.patch.object(fork, "BATCH_OPERATIONS", batch_operations):
+                calls = (runs.fork("r", from_step="c", fork_id=f"{name}{batch_operations}") for name in "fgh")
+                outcomes = await asyncio.gather(*calls, return_exceptions=True)
+            (winner,) = (one for one in outcomes if not isinstance(one, RunConflict))
+            assert await runs.fork("r", from_step="c", fork_id=winner) == winner
+            assert await stopped(runs, winner) == ("completed", "c")
+            await runs.delete("r")
+        assert len(await runs.list()) == 2
+
+
+@simulated
+async def test_a_paused_source_is_not_ended_with_a_step_that_nobody_would_undo(cluster, kv, runs):
+    async with Worker(kv, [book := booking(on_error="pause")]):
+        await paused_at(runs, book, "c")
+        with pytest.raises(RunConflict, match="has completed step 'b'"):
+            await runs.fork("r", from_step="b")
+        assert await stopped(runs, "r") == ("paused", "")
+        assert await forked(runs, "r", "b", force=True) == (None, "bc")
+        assert await stopped(runs, "r") == ("cancelled", "bc")
+
+
+@simulated
+async def test_a_forced_fork_of_a_paused_child_ends_it_for_its_parent(cluster, kv, runs):
+    book = booking(on_error="pause")
+
+    @workflow
+    async def trip():
+        await book()
+
+    broken.add("b")
+    async with Worker(kv, [trip, book]):
+        await reach(cluster, runs, await runs.start(trip, id="p"), "waiting")
+        await reach(cluster, runs, source := (await runs.describe("p")).timeline[0].child, "paused")
+        broken.clear()
+        with pytest.raises(RunConflict, match="is a child of 'p'"):
+            await runs.fork(source, from_step="b")
+        assert await forked(runs, source, "b", force=True) == (None, "bc")
+        with pytest.raises(RunFailed, match="has taken over"):
+            await runs.result("p")
+        with pytest.raises(RunConflict):
+            await runs.retry("p")

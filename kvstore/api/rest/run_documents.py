@@ -57,7 +57,7 @@ class StartRun(msgspec.Struct, forbid_unknown_fields=True):
 class ForkRun(msgspec.Struct, forbid_unknown_fields=True):
     """`from_step` is a step's name, if it is unique, or its position.
 
-    `force` allows a source that was rolled back, or has an unfinished child.
+    A fork ends a paused source. `force` forks although work of the source may be repeated, or may never be undone.
     """
 
     from_step: Annotated[str, msgspec.Meta(min_length=1, max_length=POSITION_BYTES_MAX)]
