@@ -10,7 +10,7 @@ import sys
 from dataclasses import dataclass
 
 from kvstore.client import Transaction
-from kvstore.workflows import RunFailed, Worker, Workflows, compensate, current, step, wait_signal, workflow
+from kvstore.workflows import FailRun, RunFailed, Worker, Workflows, compensate, current, step, wait_signal, workflow
 
 log = logging.getLogger("shop")
 
@@ -24,11 +24,11 @@ class Order:
     approval_seconds: float = 30 * 86_400
 
 
-class Refused(Exception):
-    """The order cannot proceed, and a retry would not help."""
+class Refused(FailRun):
+    """The order cannot proceed, and a retry would not help. Any other exception of workflow code is a bug."""
 
 
-@workflow(strict=True)
+@workflow
 async def place_order(order: Order) -> str:
     await reserve(order)
     compensate(release, order)  # runs if the order fails or is cancelled from here on
@@ -42,7 +42,7 @@ async def place_order(order: Order) -> str:
     return "shipped"
 
 
-@step(transactional=True, no_retry=(Refused,))
+@step(transactional=True)
 async def reserve(txn: Transaction, order: Order) -> None:
     await book(txn, order, "reserve", f"stock/{order.item}", -1)
 
@@ -52,7 +52,7 @@ async def release(txn: Transaction, order: Order) -> None:
     await book(txn, order, "release", f"stock/{order.item}", 1)
 
 
-@step(transactional=True, no_retry=(Refused,))
+@step(transactional=True)
 async def charge(txn: Transaction, order: Order) -> None:
     await book(txn, order, "charge", f"balance/{order.customer}", -order.price)
 
