@@ -262,7 +262,8 @@ class Workflows[C: Client | SyncClient](Recipe[C]):
         """Start a new run with the results that a finished or paused run had before a step, and return its id.
 
         `from_step` is the name of a step or child, if the run called it once, or else its position. `version` replaces
-        the source's. A source that was rolled back or has an unfinished child raises RunConflict without `force`.
+        the source's. A fork ends a paused source, and takes over its compensations. Any other fork pauses rather than
+        run them. Without `force`, it raises RunConflict if work of the source may be repeated, or may never be undone.
 
         If `fork_id` belongs to a fork of this run, nothing changes. After an unknown outcome, the error's `detail` is
         the `fork_id` with which to repeat the call.

@@ -17,7 +17,7 @@ from kvstore.meta.policy import Grant
 from kvstore.operations import Put
 from kvstore.runs.keys import RunKeys
 from kvstore.runs.records import Entry, encode
-from kvstore.workflows import RunFailed, Worker, Workflows, publish, step, wait_signal, workflow
+from kvstore.workflows import RunFailed, RunPaused, Worker, Workflows, publish, step, wait_signal, workflow
 from tests.service.secured import CREDENTIALS, bearer, credential, secured, token
 
 pytestmark = pytest.mark.asyncio(loop_scope="module")
@@ -217,6 +217,26 @@ async def test_a_signal_starts_its_run(api):
     assert (await call(api, "POST", "/by-signal/signal", body | {"start": {"name": "different"}}))[0] == 412
     _, run = await call(api, "GET", "/by-signal")
     assert (run["input"], run["priority"], [one["value"] for one in run["signals"]]) == ([7], 3, [1, 1])
+
+
+async def test_a_repeated_fork_of_a_paused_run_reports_its_first_outcome(api):
+    @step(retries=0)
+    async def decline() -> None:
+        raise ConnectionError
+
+    @workflow(on_error="pause")
+    async def declined() -> None:
+        await decline()
+
+    async with Worker(api.kv, [declined]) as worker:
+        with pytest.raises(RunPaused):
+            await worker.runs.result(await worker.runs.start(declined, id="replaced"))
+    once, body = {"Idempotency-Key": "takeover"}, {"from_step": "decline"}
+    status, made = await call(api, "POST", "/replaced/fork", body, headers=once)
+    again = await call(api, "POST", "/replaced/fork", body, headers=once)
+    assert (status, again) == (201, (200, made | {"created": False}))
+    assert (await call(api, "GET", "/replaced"))[1]["status"] == "cancelled"
+    assert (await call(api, "POST", "/replaced/fork", body))[0] == 412
 
 
 async def test_a_fork_is_started_once(api):

@@ -7,7 +7,7 @@ import pytest
 
 from kvstore.client import SyncClient
 from kvstore.client.network.node_clock import NodeClock
-from kvstore.workflows import RunFailed, Worker, Workflows, emit, publish, step, wait_signal, workflow
+from kvstore.workflows import RunFailed, RunPaused, Worker, Workflows, emit, publish, step, wait_signal, workflow
 from tests.cli.conftest import Kvctl
 
 CONTROLS = "\x1b[2J\x9b\u202e"
@@ -125,6 +125,24 @@ def test_a_run_is_forked(ctl: Kvctl) -> None:
         assert all(part in shown for part in ("forked from  source", "[1,3]", "POSITION"))
         ctl(*fork, "1", "--id", "source", exit_code=4)
         assert worker.runs.result(worker.runs.fork("again", from_step=2), timeout=30) == [1, 4]
+
+
+def test_a_fork_ends_a_paused_run(ctl: Kvctl) -> None:
+    @step
+    def note() -> None:
+        pass
+
+    @workflow(on_error="pause")
+    async def faulty() -> None:
+        await note()
+        raise KeyError
+
+    with SyncClient(ctl.endpoints) as kv, Worker(kv, [faulty]) as worker, pytest.raises(RunPaused):
+        worker.runs.result(worker.runs.start(faulty, id="replaced"))
+    fork = ("workflows", "fork", "replaced", "--from-step", "note", "--id", "successor")
+    assert "neither keep nor undo" in ctl(*fork, exit_code=4).stderr
+    assert ctl(*fork, "--force").stdout == ctl(*fork).stdout == "successor\n"
+    assert ctl.json("workflows", "show", "replaced")["error"]["type"] == "Forked"
 
 
 def test_a_stream_is_printed_and_read_with_a_blocking_client(ctl: Kvctl) -> None:

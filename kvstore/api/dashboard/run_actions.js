@@ -1,5 +1,5 @@
 /* Retries, cancels, signals and forks the run that is shown. Like editing keys, it requires --dashboard-writes. */
-const runActions = { path: "", fork: null };
+const runActions = { path: "", fork: null, paused: false };
 const signalDraftId = (path) => JSON.stringify(["signal", path]);
 
 /* Sends a write about what the view showed at `path`, and reports it in `status`. Resolves as `write` does. */
@@ -42,6 +42,7 @@ async function signalRun(path) {
 /* Likewise, repeating a fork after an error starts one run. */
 async function forkRun(path) {
   const step = byId("run-fork-step").value;
+  if (runActions.paused && !(await confirmed("End and fork run", runs.query.run, runs.query.keyspace))) return;
   if (runActions.fork?.step !== step) runActions.fork = { step, id: randomId() };
   const { answer } = await writeToRun(path, "fork", { body: JSON.stringify({ from_step: step }), id: runActions.fork.id }, () => "Forked.");
   if (answer && runs.path === path && view.name === "workflows") goToRuns({ run: answer.id });
@@ -50,6 +51,7 @@ async function forkRun(path) {
 function showForkSteps(run) {
   const steps = run.finished_at || run.status === "paused" ? run.timeline.filter((entry) => entry.kind === "step" || entry.kind === "child") : [];
   byId("run-fork").hidden = !steps.length;
+  runActions.paused = run.status === "paused";
   fill(byId("run-fork-step"), `${runs.path} ${run.updated_at} ${steps.length}`, () => [
     el("option", { value: "" }, "from step…"), ...steps.map((entry) => el("option", { value: entry.position }, `${entry.position}: ${entry.name}`))]);
 }

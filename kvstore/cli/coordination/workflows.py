@@ -239,12 +239,14 @@ async def retry(target: Target, run_id: str | None, force: bool, **options: Any)
 @click.option(
     "--workflow-version", "version", type=click.IntRange(min=0), metavar="N", help="[default: that of the run]"
 )
-@click.option("--force", is_flag=True, help="Fork although the run was rolled back, or a child is unfinished.")
+@click.option("--force", is_flag=True, help="Fork although work may be repeated, or may never be undone.")
 @kvctl_command
 async def fork(target: Target, run_id: str, **options: Any) -> None:
     """Start a new run with the results that this one had before a step, and print its id.
 
-    Exits with 4 if the run is neither finished nor paused, or if it ran compensations.
+    A paused run ends, and the fork takes over its compensations. Any other fork pauses rather than run them.
+
+    Exits with 4 if the run is neither finished nor paused, or if the fork needs --force.
     """
     async with connect(target) as (client, runs):
         fork_id = await runs.fork(run_id, **options)
