@@ -84,13 +84,13 @@ class RunPage(msgspec.Struct):
 
 
 class StreamEvent(msgspec.Struct, kw_only=True):
-    """A value, or a retry: its step begins again, which replaces that step's values from position `since` on."""
+    """A value, or a retry: an attempt has not completed, so its step's values from position `since` on are replaced."""
 
     position: int
     kind: Literal["value", "retry"]
     value: Any
     step: str | None  # its position in the timeline. None for workflow code
-    attempt: int | None
+    attempt: int | None  # in a retry: the one that begins, or None if the step has ended without a result
     since: int | None
 
 

@@ -29,6 +29,7 @@ from kvstore.workflows.errors import (
     RunPaused,
     ScheduleNotFound,
     StreamFull,
+    StreamReplaced,
     UnreadableRecord,
     WorkflowError,
 )
@@ -82,6 +83,7 @@ __all__ = [
     "Step",
     "StreamEvent",
     "StreamFull",
+    "StreamReplaced",
     "UnreadableRecord",
     "Worker",
     "Workflow",

@@ -159,6 +159,8 @@ class Workflows[C: Client | SyncClient](Recipe[C]):
 
         `after` is the `position` of an earlier reader. After the last value, a run that did not complete raises as in
         `result`. A wait of `timeout` seconds for the next value raises TimeoutError, and the iteration can go on.
+
+        It skips the values of attempts that did not complete, and raises StreamReplaced if it has yielded one of them.
         """
         what = f"a value in stream {name!r} of run {id!r}"
         decode = partial(self._payloads.decode, hint=Any if type is None else type, what=what)

@@ -18,6 +18,7 @@ __all__ = [
     "RunPaused",
     "ScheduleNotFound",
     "StreamFull",
+    "StreamReplaced",
     "UnreadableRecord",
     "WorkflowError",
 ]
@@ -37,6 +38,10 @@ class PayloadTooLarge(PayloadError, ValueError):
 
 class StreamFull(PayloadTooLarge):
     """A step has emitted more than the run's streams can hold. Like any PayloadError, it is not retried."""
+
+
+class StreamReplaced(WorkflowError):
+    """A reader has yielded values of an attempt that then did not complete. Discard all, and read the stream again."""
 
 
 class FailRun(WorkflowError):
