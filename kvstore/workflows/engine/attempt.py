@@ -72,6 +72,8 @@ class Attempt:
             error=last.error if last else None,
             arguments=call.arguments,
             layouts=call.layouts,
+            sealed_arguments=call.sealed_arguments,
+            typed=last.typed if last else True,
         )
         self._kept = last if last and last.status == "waiting" and last.value is not None else None  # see `_keep`
         self._key = digest(journal.run, call.position, call.name)
