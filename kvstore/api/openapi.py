@@ -259,6 +259,7 @@ def _workflow_parameters() -> Json:
             "after", {"type": "integer", "minimum": 0, "maximum": STREAM_POSITION_MAX}, "Begin after this position."
         ),
         "streamLimit": _query("limit", {**_POSITIVE, "maximum": STREAM_PAGE_MAX}, "Maximum events per page."),
+        "streamReplaced": _query("replaced", {"type": "boolean"}, "Include the values that have been replaced."),
         "streamEventId": _header("Last-Event-ID", "Like after, which it overrides.", pattern="^[0-9]{0,9}$"),
         "runLimit": _query("limit", {**_POSITIVE, "maximum": LIST_RUNS_MAX}, "Maximum runs per page."),
         "scheduleName": _path(

@@ -7,7 +7,7 @@ Invariant: a run's last chunks commit no later than the record that stops it, an
 """
 
 from collections import deque
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from typing import NamedTuple, Protocol
 
 from kvstore.base.errors import Compacted, Invalid, InvalidResumeToken
@@ -15,7 +15,7 @@ from kvstore.operations import Found, Page
 from kvstore.runs.errors import RunNotFound, UnreadableRecord
 from kvstore.runs.keys import RunKeys, prefix_end
 from kvstore.runs.limits import CHUNK_EVENTS_MAX, STREAM_PAGE_MAX, STREAM_POSITION_MAX
-from kvstore.runs.records import FINISHED, Chunk, Emitted, Run, decode
+from kvstore.runs.records import FINISHED, Chunk, Emitted, Run, StreamHead, decode
 from kvstore.runs.store import existing
 from kvstore.runs.transitions import Stored
 
@@ -34,7 +34,7 @@ class Changes(Protocol):
     """An open watch."""
 
     async def next(self) -> Sequence[Change]:
-        """Safe to cancel."""
+        """Those that have arrived. Safe to cancel."""
 
     async def close(self) -> None: ...
 
@@ -67,12 +67,65 @@ async def read(store: Reads, run_id: str, name: str, after: int, limit: int = ST
     return Part(run, events[:limit], page.cursor is not None or len(events) >= limit)
 
 
+class Sieve:
+    """Withholds the values that a known mark replaces, and the marks that replace nothing that it has let through.
+
+    The values up to `after` count as let through, since an earlier reader may have taken them.
+    """
+
+    def __init__(self, after: int) -> None:
+        self._after = after
+        self._known = after  # every mark up to here has been noted
+        self._replaced: dict[str, deque[range]] = {}  # by step. Both ends of the ranges ascend
+        self._passed: dict[str, int] = {}  # by step: the position of the last value that was let through
+
+    def note(self, events: Iterable[Numbered]) -> None:
+        """The events must follow, or overlap, those that were noted before."""
+        for position, event in events:
+            if event.value is None and position > self._known:
+                ranges = self._replaced.setdefault(event.step, deque())
+                while ranges and ranges[-1].start >= event.since:
+                    ranges.pop()
+                ranges.append(range(event.since, position))
+            self._known = max(self._known, position)
+
+    async def read_ahead(self, store: Reads, run_id: str, name: str) -> None:
+        """Note the marks up to the stream's current end, without keeping values. Safe to cancel. Raises like `read`."""
+        data = await _value(store, RunKeys(run_id).stream(name))
+        head, more = StreamHead() if data is None else decode(StreamHead, data), True
+        while more and self._known < head.length - head.unmarked:
+            _, events, more = await read(store, run_id, name, self._known)
+            self.note(events)
+        self._known = max(self._known, head.length)
+
+    def passes(self, position: int, event: Emitted) -> bool:
+        """Positions must not decrease from one call to the next."""
+        if event.value is None:
+            return event.since <= self._passed.get(event.step, self._after)
+        if ranges := self._replaced.get(event.step):
+            while ranges and ranges[0].stop <= position:
+                ranges.popleft()
+            if ranges and position in ranges[0]:
+                return False
+        self.admit(position, event)
+        return True
+
+    def admit(self, position: int, event: Emitted) -> None:
+        """The reader gets this event, whether or not it has been replaced."""
+        if event.step and event.value is not None:
+            self._passed[event.step] = position
+
+
 class Follower:
-    """Reads what is stored, and then follows a watch of the run's record and the chunks."""
+    """Reads what is stored, and then follows a watch of the run's record and the chunks.
+
+    Invariant: `sieve` knows the marks up to the stream's end, as of the time when `next` obtained its events.
+    """
 
     def __init__(self, run_id: str, name: str, after: int) -> None:
         check_position(after)
         self.stopped: Run | None = None  # the finished or paused run, once `next` has returned all events
+        self.sieve = Sieve(after)
         self._keys = RunKeys(run_id)
         self._chunks = self._keys.chunks_of(name)
         self._run_id = run_id
@@ -107,6 +160,9 @@ class Follower:
         try:
             run, events, more = await read(source, self._run_id, self._name, self._position)
             _require_same(run, self._run)
+            self.sieve.note(events)
+            if more:
+                await self.sieve.read_ahead(source, self._run_id, self._name)
         except RunNotFound:
             if not self._covered:
                 raise
@@ -128,6 +184,10 @@ class Follower:
         assert self._run is not None
         while not self._changes:
             self._changes.extend(await self._watch.next())
+            for key, value in self._changes:
+                if value is not None and key.startswith(self._chunks):
+                    chunk = decode(Chunk, value)
+                    self.sieve.note(enumerate(chunk.events, chunk.first))
         key, value = self._changes.popleft()
         if key == self._keys.record:
             try:

@@ -8,9 +8,10 @@ from typing import Any, Self
 
 from kvstore.client import Client, Found, Page, Watch
 from kvstore.recipes.bridge import Resource
+from kvstore.runs.limits import STREAM_PAGE_MAX
 from kvstore.runs.streams import Change, Follower, Numbered
 from kvstore.runs.views import StreamEvent, event_of
-from kvstore.workflows.errors import STOPPED_BY
+from kvstore.workflows.errors import STOPPED_BY, StreamReplaced
 
 
 class RunStream[T](Resource[Any]):
@@ -19,6 +20,7 @@ class RunStream[T](Resource[Any]):
     Its watch ends with the run, at the end of a `with` block, or when the object is dropped.
 
     Invariant: `position` is that of the last event taken, so a timeout or a cancellation loses none.
+    Invariant: plain iteration never passes a mark that replaces a value that it has yielded.
     """
 
     def __init__(
@@ -34,7 +36,7 @@ class RunStream[T](Resource[Any]):
         self._closed = False
 
     def events(self) -> StreamEvents:
-        """Iterate over the values together with their positions and steps, and over the marks of retries."""
+        """Iterate over all values, even replaced ones, with their positions and steps, and over the retry events."""
         return StreamEvents(self)
 
     def __iter__(self) -> Self:
@@ -42,18 +44,38 @@ class RunStream[T](Resource[Any]):
         return self
 
     def __next__(self) -> T:
-        while (event := self._next()).kind != "value":
-            pass
-        return event.value  # type: ignore[no-any-return]
+        self._blocking()
+        while not self._skip_replaced() and not self._ended():
+            self._run(self._fetch)
+        return self._take(StopIteration).value  # type: ignore[no-any-return]
 
     def __aiter__(self) -> Self:
         self._asynchronous()
         return self
 
     async def __anext__(self) -> T:
-        while (event := await self._anext()).kind != "value":
-            pass
-        return event.value  # type: ignore[no-any-return]
+        while not self._skip_replaced() and not self._ended():
+            await self._fetch(self._asynchronous())
+        return self._take(StopAsyncIteration).value  # type: ignore[no-any-return]
+
+    def _skip_replaced(self) -> bool:
+        """Returns whether the next unread event is a valid value. Raises StreamReplaced."""
+        while self._unread:
+            position, event = self._unread[0]
+            if self._follower.sieve.passes(position, event):
+                if event.value is not None:
+                    return True
+                raise StreamReplaced(
+                    f"{self._subject} has replaced values that were already read, because an attempt of step "
+                    f"{event.step} did not complete: discard what was read, and read the stream from its beginning"
+                )
+            self._unread.popleft()
+            if event.value is None:  # a reader that resumed after a skipped value would count it as read
+                self.position = position
+        return False
+
+    def _ended(self) -> bool:
+        return self._closed or self._follower.stopped is not None
 
     def _next(self) -> StreamEvent:
         self._blocking()
@@ -70,6 +92,7 @@ class RunStream[T](Resource[Any]):
         """The position passes a value that cannot be decoded, so that the caller may go on after the error."""
         if self._unread:
             self.position, event = self._unread.popleft()
+            self._follower.sieve.admit(self.position, event)
             return event_of(self.position, event, self._decode)
         if (run := self._follower.stopped) is not None and run.status != "completed" and not self._closed:
             raise STOPPED_BY[run.status](run.id, run.error)
@@ -131,10 +154,13 @@ class _Source:
 class _Changes:
     def __init__(self, watch: Watch) -> None:
         self._watch = watch
+        self._taken: list[Change] = []  # survives a cancellation
 
     async def next(self) -> Sequence[Change]:
-        event = await self._watch.next()
-        return [(event.key, event.value)] if event else []
+        while len(self._taken) < STREAM_PAGE_MAX and (event := await self._watch.next(0 if self._taken else None)):
+            self._taken.append((event.key, event.value))
+        taken, self._taken = self._taken, []
+        return taken
 
     async def close(self) -> None:
         await self._watch.close()

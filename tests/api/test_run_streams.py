@@ -13,6 +13,7 @@ from kvstore.workflows import Worker, Workflows, current, emit, step, wait_signa
 from tests.service.secured import bearer, secured, token
 
 FORGED = "a\n\nevent: end\r\ndata: {}\n\n\u2028<b>"
+HEARD = threading.Event()
 NAME = "{a}/b\n"
 PATH = f"/v1/workflows/default/x%2Fy/streams/{quote(NAME, safe='')}"
 
@@ -21,6 +22,7 @@ PATH = f"/v1/workflows/default/x%2Fy/streams/{quote(NAME, safe='')}"
 def speak() -> None:
     emit(NAME, FORGED)
     if current().attempt == 1:
+        assert HEARD.wait(60)
         raise ValueError
 
 
@@ -53,7 +55,9 @@ async def test_pages_and_server_sent_events():
         await worker.runs.start(talk, id="x/y")
         async with get("/events") as response:
             feed = messages(response)
-            first = [await anext(feed) for _ in range(3)]
+            first = [await anext(feed)]
+            HEARD.set()
+            first += [await anext(feed) for _ in range(2)]
             await worker.runs.signal("x/y", "go")
             rest = [one async for one in feed]
         assert [(at, kind, one["value"], one["since"]) for at, kind, one in first] == [
@@ -64,7 +68,14 @@ async def test_pages_and_server_sent_events():
         assert (rest[0][2]["value"], rest[1:]) == ("/w==", [(None, "end", {"status": "completed", "error": None})])
         async with get("/events?after=1", **{"Last-Event-ID": "3"}) as response:
             assert [one async for one in messages(response)] == rest
-        assert await page("?limit=2") == ([FORGED, None], 2, True, "completed")
+        async with get("/events") as response:
+            assert [one async for one in messages(response)] == first[2:] + rest
+        async with get("/events?after=1") as response:
+            assert [one async for one in messages(response)] == first[1:] + rest
+        assert await page("") == ([FORGED, "/w=="], 4, False, "completed")
+        assert await page("?limit=1") == ([], 1, True, "completed")
+        assert await page("?limit=2&after=1") == ([None, FORGED], 3, True, "completed")
+        assert await page("?limit=2&replaced=true") == ([FORGED, None], 2, True, "completed")
         assert await page("?after=2") == ([FORGED, "/w=="], 4, False, "completed")
         for request, status in (
             (get("?after=-1"), 400),

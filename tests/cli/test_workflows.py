@@ -7,7 +7,18 @@ import pytest
 
 from kvstore.client import SyncClient
 from kvstore.client.network.node_clock import NodeClock
-from kvstore.workflows import RunFailed, RunPaused, Worker, Workflows, emit, publish, step, wait_signal, workflow
+from kvstore.workflows import (
+    RunFailed,
+    RunPaused,
+    StreamReplaced,
+    Worker,
+    Workflows,
+    emit,
+    publish,
+    step,
+    wait_signal,
+    workflow,
+)
 from tests.cli.conftest import Kvctl
 
 CONTROLS = "\x1b[2J\x9b\u202e"
@@ -163,15 +174,20 @@ def test_a_stream_is_printed_and_read_with_a_blocking_client(ctl: Kvctl) -> None
         runs = Workflows(kv)
         assert list(runs.stream(runs.start(speaking, False, id="spoken"), "out")) == [{"n": 1}]
         with worker.runs.stream(runs.start(speaking, True, id="stuttered"), "out", after=1, type=str) as values:
-            assert [next(values), next(values.events()).kind, next(values)] == [text, "retry", text]
+            assert next(values.events()).value == text
+            with pytest.raises(StreamReplaced):
+                next(values)
+            assert [next(values.events()).attempt for _ in range(3)] == [2, 2, None]
             with pytest.raises(RunFailed):
                 next(values)
         runs.start("unserved", id="silent")
     assert ctl("workflows", "stream", "spoken", "out").stdout == '{"n":1}\n'
     failed = ctl("workflows", "stream", "stuttered", "out", "--after", "1", exit_code=1)
-    assert [json.loads(line) for line in failed.stdout.splitlines()] == [text, text]
-    assert all(part in failed.stderr for part in ("from position 2", "--after 4"))
-    assert not {"\x1b", "\x9b"} & set(failed.stdout + failed.stderr)
+    assert (failed.stdout, "--after 5" in failed.stderr) == ("", True)
+    assert "its beginning" in ctl("workflows", "stream", "stuttered", "out", "--after", "2", exit_code=1).stderr
+    events = ctl("workflows", "stream", "stuttered", "out", "--output", "json", exit_code=1).stdout
+    assert [json.loads(line)["value"] for line in events.splitlines()[:5]] == [{"n": 1}, text, None, text, None]
+    assert not {"\x1b", "\x9b"} & set(events + failed.stderr)
     assert ctl.json("workflows", "stream", "spoken", "out")["position"] == 1
     assert "STREAM" in ctl("workflows", "show", "spoken").stdout
     assert "nothing new" in ctl("workflows", "stream", "silent", "out", "--timeout", "1", exit_code=1).stderr

@@ -5,6 +5,7 @@ import gc
 from concurrent.futures import ThreadPoolExecutor, wait
 from contextlib import suppress
 from dataclasses import dataclass
+from random import Random
 from unittest import mock
 
 import pytest
@@ -15,7 +16,7 @@ from kvstore.client.nesting import writes_allowed
 from kvstore.runs import store, streams, transitions
 from kvstore.runs.keys import RunKeys
 from kvstore.runs.limits import STREAMS_MAX
-from kvstore.runs.records import Emitted
+from kvstore.runs.records import Chunk, Emitted, StreamHead, encode
 from kvstore.workflows import (
     Cancelled,
     CodecError,
@@ -26,6 +27,7 @@ from kvstore.workflows import (
     RunNotFound,
     RunPaused,
     StreamFull,
+    StreamReplaced,
     UnreadableRecord,
     Worker,
     Workflows,
@@ -40,6 +42,7 @@ from kvstore.workflows import (
     workflow,
 )
 from kvstore.workflows.engine import emissions, journal, replay
+from kvstore.workflows.values import payload
 from tests.workflows.payloads import Xor
 from tests.workflows.quotas import fill
 from tests.workflows.simulated import reach, serve, simulated
@@ -69,13 +72,14 @@ async def read_until(error, runs, run_id):
 
 
 async def settled(runs, run_id):
-    """The values that remain if the marks of retries are applied."""
+    """The values that remain if the marks of retries are applied. A plain reader that comes later gets the same."""
     kept = []
     async for event in runs.stream(run_id, "out").events():
         if event.kind == "retry":
             kept = [one for one in kept if one.step != event.step or one.position < event.since]
         else:
             kept.append(event)
+    assert await read(runs, run_id) == [event.value for event in kept]
     return [event.value for event in kept]
 
 
@@ -218,8 +222,168 @@ async def test_a_retry_discards_only_its_own_steps_values_even_if_it_emits_nothi
     async with Worker(kv, [both]):
         run_id = await runs.start(both)
         assert await settled(runs, run_id) == ["a", "b", "c"]
-    assert sorted(await read(runs, run_id)) == ["a", "b", "c", "try 1", "try 2"]
     assert [one.attempt async for one in runs.stream(run_id, "out").events() if one.kind == "retry"] == [2, 3]
+
+
+@step(backoff=5)
+async def answer():
+    await emit("out", "Pay 10")
+    await asyncio.sleep(1)
+    if current().attempt == 1:
+        raise ConnectionError
+    await emit("out", "0 euros.")
+
+
+@workflow
+async def chat():
+    await emit("out", ">")
+    await asyncio.sleep(1)
+    await answer()
+
+
+@simulated
+async def test_a_reader_that_has_yielded_a_replaced_value_raises_and_never_passes_the_mark(cluster, kv, runs):
+    async with Worker(kv, [chat]):
+        values = runs.stream(run_id := await runs.start(chat), "out")
+        assert [await anext(values), await anext(values)] == [">", "Pay 10"]
+        for reader in (values, values, runs.stream(run_id, "out", after=values.position)):
+            with pytest.raises(StreamReplaced, match="from its beginning"):
+                await anext(reader)
+            assert reader.position == 2
+        assert await read(runs, run_id) == [">", "Pay 10", "0 euros."]
+    assert await read(runs, run_id, after=1) == await read(runs, run_id, after=3) == ["Pay 10", "0 euros."]
+    assert (await anext(values.events())).kind == "retry"
+    assert [value async for value in values] == ["Pay 10", "0 euros."]
+
+
+@simulated
+async def test_a_reader_that_is_behind_its_watch_skips_what_has_been_replaced_meanwhile(cluster, kv, runs):
+    values = runs.stream(run_id := await runs.start(chat), "out")
+    first = asyncio.ensure_future(anext(values))
+    await asyncio.sleep(1)
+    async with Worker(kv, [chat]):
+        assert await first == ">"
+        await runs.result(run_id)
+    assert [value async for value in values] == ["Pay 10", "0 euros."]
+
+
+@pytest.mark.parametrize("crash_at", [None, *range(1, 13)])
+@pytest.mark.parametrize("ending", ["fails", "times out"])
+def test_a_step_that_ends_without_a_result_is_replaced_even_before_its_heartbeat(ending, crash_at):
+    original, writes = journal.Journal.write, []
+
+    @step(retries=1, backoff=0.1)
+    async def first_choice():
+        await emit("out", "lost")
+        current().heartbeat("details")
+        if ending == "fails" or current().attempt == 1:
+            raise ConnectionError
+        await asyncio.sleep(6)
+        assert current().cancelled
+
+    @workflow
+    async def falling_back():
+        with suppress(ConnectionError, TimeoutError):
+            await asyncio.wait_for(first_choice(), 5)
+        await say("fallback")
+
+    async def main(cluster, kv, runs):
+        async def write_and_lose(self, plan):
+            writes.append(await original(self, plan))
+            if len(writes) != crash_at:
+                return writes[-1]
+            await kv.txn(*transitions.release(self.run, self.now()))
+            raise journal.Lost
+
+        with (
+            mock.patch.object(journal.Journal, "write", write_and_lose),
+            mock.patch.object(journal, "BATCH_ENTRIES_MAX", 1),
+        ):
+            async with Worker(kv, [falling_back]):
+                assert await settled(runs, run_id := await runs.start(falling_back)) == ["fallback"]
+        assert None in [one.attempt async for one in runs.stream(run_id, "out").events() if one.kind == "retry"]
+
+    simulated(main)()
+
+
+@pytest.mark.parametrize("on_error", ["fail", "pause"])
+def test_the_retry_of_a_run_continues_a_failed_step_and_its_values_from_its_heartbeat(on_error):
+    begun = []
+
+    @step(retries=0)
+    async def export():
+        begun.append(first := current().heartbeat_details or 0)
+        for row in range(first, 5):
+            await emit("out", row)
+            if row == 3 and len(begun) == 1:
+                raise ConnectionError
+            current().heartbeat(row + 1)
+
+    @workflow(on_error=on_error)
+    async def report():
+        await export()
+
+    async def main(cluster, kv, runs):
+        async with Worker(kv, [report]):
+            with pytest.raises((RunFailed, RunPaused)):
+                await runs.result(run_id := await runs.start(report))
+            assert await read_until((RunFailed, RunPaused), runs, run_id) == [0, 1, 2]
+            await runs.retry(run_id)
+            assert (await settled(runs, run_id), begun) == (list(range(5)), [0, 3])
+
+    simulated(main)()
+
+
+@simulated
+async def test_a_reader_finds_marks_beyond_its_page_and_reads_an_unmarked_stream_once(cluster, kv, runs):
+    @step(backoff=0.1)
+    async def tokens(fails: bool):
+        for number in range(2_500):
+            await emit("out", number)
+        if fails and current().attempt == 1:
+            raise ConnectionError
+
+    @workflow
+    async def model(fails: bool):
+        await tokens(fails)
+
+    async with Worker(kv, [model]):
+        for fails in (False, True):
+            await runs.result(run_id := await runs.start(model, fails))
+            with mock.patch.object(streams, "read", wraps=streams.read) as pages:
+                assert await read(runs, run_id) == list(range(2_500))
+            assert pages.call_count == (8 if fails else 3)
+    await kv.put(RunKeys(run_id).stream("out"), encode(StreamHead(5_001)))  # as release 0.6 writes it
+    assert await read(runs, run_id) == list(range(2_500))
+
+
+@simulated
+async def test_a_reader_that_resumes_anywhere_gets_the_valid_values_or_raises(cluster, kv, runs):
+    @workflow
+    async def silent():
+        pass
+
+    async with Worker(kv, [silent]):
+        await runs.result(run_id := await runs.start(silent))
+    keys = RunKeys(run_id)
+    for seed in range(20):
+        rng, events, valid, replaced_at = Random(seed), [], {}, {}
+        for position in range(1, 16):
+            if valid and rng.random() < 0.3:
+                since, step = rng.choice(list(valid.items()))
+                events.append(Emitted(None, step, 2, since))
+                replaced_at |= {at: position for at, one in valid.items() if one == step and at >= since}
+                valid = {at: one for at, one in valid.items() if at not in replaced_at}
+            else:
+                valid[position] = rng.choice("012")
+                events.append(Emitted(payload.encode(position), valid[position], 1))
+        await kv.put(keys.chunk(name := f"s{seed}", len(events)), encode(Chunk(1, events)))
+        for after in range(len(events)):
+            if any(at <= after < mark for at, mark in replaced_at.items()):
+                with pytest.raises(StreamReplaced):
+                    await read(runs, run_id, name, after=after)
+            else:
+                assert await read(runs, run_id, name, after=after) == [at for at in valid if at > after]
 
 
 @simulated
@@ -242,7 +406,8 @@ async def test_a_retried_run_continues_its_stream_and_a_fork_has_its_own(cluster
     broken.add("b")
     async with Worker(kv, [fragile]):
         run_id = await runs.start(fragile)
-        assert await read_until(RunFailed, runs, run_id) == ["begin", "a", "middle", "b", "sorry", "really"]
+        await reach(cluster, runs, run_id, "failed")
+        assert await read_until(RunFailed, runs, run_id) == ["begin", "a", "middle", "sorry", "really"]
         broken.clear()
         await runs.retry(run_id)
         assert await settled(runs, run_id) == ["begin", "a", "middle", "sorry", "really", "b", "late", "end"]
@@ -449,9 +614,9 @@ async def test_limits_fail_a_step_and_pause_workflow_code(cluster, kv, runs):
     small = {"STREAM_BYTES_MAX": 20_000, "STREAM_RESERVE_BYTES": 1_000}
     with mock.patch.multiple(emissions, **small), mock.patch.multiple(replay, **small):
         async with Worker(kv, [flooding, endless]):
-            values = await read(runs, await runs.start(flooding, False))
-            assert (len(values), values[-1]) == (122, "full")
-            assert await read(runs, run_id := await runs.start(flooding, True)) == ["begin", "full"]
+            assert await settled(runs, run_id := await runs.start(flooding, False)) == ["begin", "full"]
+            assert (await runs.describe(run_id)).streams == {"out": 123}
+            assert await settled(runs, run_id := await runs.start(flooding, True)) == ["begin", "full"]
             assert len((await runs.describe(run_id)).streams) == STREAMS_MAX
             for waits in (False, True):
                 with pytest.raises(RunPaused, match="the streams of a run hold"):

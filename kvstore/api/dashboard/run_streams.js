@@ -15,7 +15,7 @@ async function loadRunStream(run, stopped) {
   if (runStream.loaded === state) return;
   const events = [];
   for (let after = Math.max(0, length - STREAM_EVENTS); after < length; ) {
-    const { data } = await loadRuns(stopped, `${address}?after=${after}&limit=${length - after}`);
+    const { data } = await loadRuns(stopped, `${address}?replaced=true&after=${after}&limit=${length - after}`);
     if (!data?.events?.length) return; // the next refresh tries again
     events.push(...data.events);
     after = data.position;
@@ -25,7 +25,8 @@ async function loadRunStream(run, stopped) {
 
 function streamRow(event, retries) {
   const discarded = event.kind === "value" && retries.some((one) => one.step === event.step && one.since <= event.position && event.position < one.position);
-  const text = event.kind === "retry" ? `step ${event.step} begins again (attempt ${event.attempt})` : event.value;
+  const what = event.attempt ? `begins again (attempt ${event.attempt})` : "has ended without a result";
+  const text = event.kind === "retry" ? `step ${event.step} ${what}` : event.value;
   return el("li", { value: event.position, class: discarded ? "discarded" : event.kind === "retry" ? "retry" : "emitted" },
     text.length > STREAM_VALUE_CHARACTERS ? `${text.slice(0, STREAM_VALUE_CHARACTERS)}… (truncated)` : text);
 }

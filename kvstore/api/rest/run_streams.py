@@ -1,6 +1,7 @@
 """/v1/workflows/{keyspace}/{id}/streams/{name}: a run's stream, in pages or as server-sent events.
 
 Invariant: a message's `id` is its event's position, so Last-Event-ID resumes exactly after it, on any node.
+Invariant: a value that has been replaced is not sent, and a retry event only if the client may have such a value.
 Invariant: events are read only as fast as the client takes them.
 """
 
@@ -17,7 +18,7 @@ from kvstore.api.http.encoding import document
 from kvstore.api.http.identity import caller_of
 from kvstore.api.http.problems import problem_of
 from kvstore.api.http.sse import KEEPALIVE, RETRY, message
-from kvstore.api.rest.arguments import decode_name, decode_percent, integer, integer_in, segment_of, timeout_of
+from kvstore.api.rest.arguments import decode_name, decode_percent, flag_in, integer, integer_in, segment_of, timeout_of
 from kvstore.api.rest.ranges import RangeEndpoint
 from kvstore.api.rest.run_requests import RunRequests, text_of
 from kvstore.api.rest.run_store import RunStore
@@ -40,11 +41,17 @@ class RunStreamEndpoint(RunRequests):
         self._watches = watches
 
     async def page(self, request: web.Request) -> web.Response:
-        store, query = self._begin(request, "read", "after", "limit")
+        store, query = self._begin(request, "read", "after", "limit", "replaced")
         after = integer_in(query, "after", 0, low=0, high=STREAM_POSITION_MAX)
         limit = integer_in(query, "limit", STREAM_PAGE_MAX, low=1, high=STREAM_PAGE_MAX)
-        run, events, more = await streams.read(store, *_names(request), after, limit)
+        replaced, names = flag_in(query, "replaced"), _names(request)
+        run, events, more = await streams.read(store, *names, after, limit)
         body = to_json(StreamPage(events=[], position=after + len(events), more=more, status=run.status))
+        if not replaced:
+            (sieve := streams.Sieve(after)).note(events)
+            if more:
+                await sieve.read_ahead(store, *names)
+            events = [one for one in events if sieve.passes(*one)]
         body["events"] = [msgspec.structs.asdict(event) async for part in _decoded(events) for event in part]
         return document(request, body)
 
@@ -79,6 +86,7 @@ class _Feed:
             except TimeoutError:
                 await write(KEEPALIVE, 0)
                 continue
+            events = [one for one in events if self._follower.sieve.passes(*one)]
             held = sum(len(event.value or b"") for _, event in events)
             async for part in _decoded(events):
                 await write(b"".join(b"id: %d\n%s" % (one.position, message(one.kind, one)) for one in part), held)

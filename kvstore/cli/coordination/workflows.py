@@ -11,7 +11,7 @@ from kvstore.base.text import visible
 from kvstore.cli.coordination.workflows_bulk import Action, Selection, change_runs
 from kvstore.cli.coordination.workflows_schedules import schedules
 from kvstore.cli.coordination.workflows_shared import connect, parse_json, print_outcome, tag_option, warn_unserved
-from kvstore.cli.coordination.workflows_text import print_event, print_run, print_runs
+from kvstore.cli.coordination.workflows_text import print_line, print_run, print_runs
 from kvstore.cli.durations import parse_delay
 from kvstore.cli.listing import limit_option
 from kvstore.cli.records import print_value
@@ -133,10 +133,12 @@ async def show(target: Target, run_id: str, waits: bool) -> None:
 async def stream(target: Target, run_id: str, name: str, after: int) -> None:
     """Print the values that a run emits under NAME, as a line of JSON each, until it finishes or pauses.
 
-    With --output json, each line is an event with its position, and a step's retry is one too. --timeout, if given,
-    limits each wait. Exits with 3 if the run does not exist, and with 1 unless it completed.
+    It skips the values of attempts that did not complete, and exits with 1 if it has printed one. With --output json,
+    each line is an event with its position: replaced values are included, and a retry event says which they are.
+
+    --timeout, if given, limits each wait. Exits with 3 if the run does not exist, and with 1 unless it completed.
     """
-    from kvstore.workflows.errors import RunError
+    from kvstore.workflows.errors import RunError, StreamReplaced
     from kvstore.workflows.streams import RunStream
 
     async with connect(target) as (client, _):
@@ -144,8 +146,10 @@ async def stream(target: Target, run_id: str, name: str, after: int) -> None:
         await _warn_without_worker(target, client, run_id, waits=True)
         async with RunStream(client, run_id, name, after, target.timeout, views.value_of) as values:
             try:
-                async for event in values.events():
-                    print_event(event, as_json=target.json)
+                async for one in values.events() if target.json else values:
+                    print_line(one)
+            except StreamReplaced as error:
+                raise CommandFailed("NOT_COMPLETED", visible(str(error))) from None
             except (RunError, TimeoutError) as error:
                 problem = f"{error} (resume with --after {values.position})"
                 raise CommandFailed("NOT_COMPLETED", visible(problem)) from None

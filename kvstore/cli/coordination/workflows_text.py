@@ -85,14 +85,9 @@ def print_run(run: views.RunDetail) -> None:
         warn("some entries are not shown, because the run is very large or damaged")
 
 
-def print_event(event: views.StreamEvent, *, as_json: bool) -> None:
-    """One line, also on a terminal."""
-    if as_json:
-        click.echo(_json(event))
-    elif event.kind == "value":
-        click.echo(_json(event.value))
-    else:
-        warn(f"step {event.step} begins again, which replaces its values from position {event.since} on")
+def print_line(value: Any) -> None:
+    """One line of JSON, also on a terminal."""
+    click.echo(_json(value))
 
 
 def print_schedules(schedules: list[views.ScheduleInfo]) -> None:

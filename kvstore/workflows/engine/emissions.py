@@ -7,17 +7,19 @@ Invariant: the head also lists the steps that have values in the stream and have
            is marked on any worker, and before its first value.
 Invariant: a step's heartbeat is queued behind the values that preceded it, and records where they end. An attempt that
            resumes from it does not emit them again, so its mark leaves them valid.
+Invariant: a step that has not completed, and that the code no longer waits for, is marked before any later value. That
+           follows from the head and the journal, so a crash cannot lose the mark.
 Invariant: once an attempt has ended, none of its values is accepted. The lock orders that check with the next attempt.
 """
 
 import threading
-from collections.abc import Callable, Iterable, Iterator, Mapping
+from collections.abc import Callable, Container, Iterable, Iterator, Mapping
 from concurrent.futures import Future
 from typing import NamedTuple
 
 from msgspec.structs import replace
 
-from kvstore.client import Put
+from kvstore.client import Delete, Put
 from kvstore.runs.keys import RunKeys
 from kvstore.runs.limits import (
     CHUNK_EVENTS_MAX,
@@ -28,7 +30,7 @@ from kvstore.runs.limits import (
     STREAMS_MAX,
     TRANSACTION_EMITTED_BYTES_MAX,
 )
-from kvstore.runs.records import Chunk, Emitted, Entry, Heartbeat, StreamHead, encode
+from kvstore.runs.records import Chunk, Emitted, Entry, Heartbeat, StreamHead, encode, try_decode
 from kvstore.runs.transitions import Transition
 from kvstore.workflows.engine.scheduler import CannotContinue
 from kvstore.workflows.errors import StreamFull
@@ -43,12 +45,12 @@ _EMPTY = StreamHead()
 
 
 class Addition(NamedTuple):
-    """An event without a value reports that its step begins an attempt, and has no stream's name."""
+    """An event without a value reports that its step's last attempt did not complete, and has no stream's name."""
 
     name: str
     event: Emitted
     mark: Mark | None = None
-    resumed: Heartbeat | None = None  # by that attempt
+    resumed: Heartbeat | None = None  # by the next attempt
 
 
 def size_of(value: bytes | None) -> int:
@@ -78,7 +80,7 @@ class Emissions:
         self.used, self._names, self._bytes = True, set(heads), sum(head.size for head in heads.values())
         for name, head in heads.items():
             current = head.generation == self._generation
-            self._heads[name] = head if current else StreamHead(head.length, head.size)
+            self._heads[name] = head if current else StreamHead(head.length, head.size, unmarked=head.unmarked)
 
     def check_size(self) -> None:
         """Workflow code gets no exception, which a replay could not repeat. It has a reserve to report a full step."""
@@ -93,7 +95,7 @@ class Emissions:
     # -- steps
     def begin(self, step: str, attempt: int, resumed: Heartbeat | None, wake: Callable[[], object]) -> None:
         with self._lock:
-            if self._offered or any(step in head.steps for head in self._heads.values()):
+            if self._offered or any(step in head.steps or step in head.kept for head in self._heads.values()):
                 self._offered.append(Addition("", Emitted(None, step, attempt), resumed=resumed))
                 wake()
 
@@ -136,6 +138,26 @@ class Emissions:
             self._heartbeats[key] = encode(replace(heartbeat, streams=streams))
             plans.append(Transition([], [Put(0, key, self._heartbeats[key])]))
         return plans + self._append(offered[start:])
+
+    def replace_unfinished(self, awaited: Container[str], *, resumable: bool) -> list[Transition]:
+        """Mark the values of the steps that have ended without a result. Call `from_steps` first.
+
+        While the run is `resumable`, a retry of it would continue such a step from its heartbeat, which therefore keeps
+        its values. Otherwise the heartbeat goes with them.
+        """
+        plans, marks = [], []
+        for step in dict.fromkeys(step for head in self._heads.values() for step in (*head.steps, *head.kept)):
+            if step in awaited or self._has_completed(step):
+                continue
+            resumed = None
+            if (key := self._keys.heartbeat(step)) in self._heartbeats:
+                if resumable:
+                    resumed = try_decode(Heartbeat, self._heartbeats[key])
+                else:
+                    del self._heartbeats[key]
+                    plans.append(Transition([], [Delete(0, key)]))
+            marks.append(Addition("", Emitted(None, step), resumed=resumed))
+        return plans + self._append(marks) if marks else []
 
     def _take(self) -> tuple[list[Addition], dict[str, tuple[int, Heartbeat]]]:
         with self._lock:
@@ -213,18 +235,28 @@ class Emissions:
 
     def _extended(self, name: str, head: StreamHead, additions: list[Addition]) -> tuple[StreamHead, Chunk]:
         events: list[Emitted] = []
-        steps, mark, size = dict(head.steps), head.mark, head.size
+        steps, kept, mark, size, unmarked = dict(head.steps), dict(head.kept), head.mark, head.size, head.unmarked
         for _, event, marked, resumed in additions:
             if event.value is not None:
                 events.append(event)
-                mark, size = marked or mark, size + size_of(event.value)
+                mark, size, unmarked = marked or mark, size + size_of(event.value), unmarked + 1
                 if event.step:
                     steps.setdefault(event.step, head.length + len(events))
-            elif since := steps.pop(event.step, 0):
-                events.append(replace(event, since=max(since, resumed.streams.get(name, 0) if resumed else 0)))
-        repeatable = [pair for pair in steps.items() if not self._has_completed(pair[0])][-STREAM_STEPS_MAX:]
-        new = StreamHead(head.length + len(events), size, self._generation, mark, dict(repeatable))
-        return new, Chunk(head.length + 1, events)
+                continue
+            since = steps.pop(event.step, 0)
+            if resumed is None:
+                since = kept.pop(event.step, since)
+            elif 0 < since < resumed.streams.get(name, 0):
+                kept.setdefault(event.step, since)
+                since = resumed.streams[name]
+            if since:
+                events.append(replace(event, since=since))
+                unmarked = 0
+        length, steps, kept = head.length + len(events), self._repeatable(steps), self._repeatable(kept)
+        return StreamHead(length, size, self._generation, mark, steps, kept, unmarked), Chunk(head.length + 1, events)
+
+    def _repeatable(self, steps: dict[str, int]) -> dict[str, int]:
+        return dict([pair for pair in steps.items() if not self._has_completed(pair[0])][-STREAM_STEPS_MAX:])
 
     def _has_completed(self, step: str) -> bool:
         return (entry := self._entries.get(step)) is not None and entry.status == "completed"
