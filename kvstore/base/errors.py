@@ -144,6 +144,11 @@ REASONS: Mapping[str, CodeInfo] = {
         meaning="The lock that fences this write is no longer held.",
         hint="Acquire the lock again, and reread the data that it protects.",
     ),
+    "other_arguments": replace(
+        CODES[Code.CONFLICT],
+        meaning="The id belongs to a workflow run that was started with other arguments.",
+        hint="Use another id, or delete that run once it has finished.",
+    ),
     "node_unhealthy": replace(
         CODES[Code.CONFLICT],
         meaning="The node is unhealthy, and would pass the leadership on at once.",

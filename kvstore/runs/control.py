@@ -8,6 +8,7 @@ from collections.abc import Callable, Iterator
 
 from kvstore.base.errors import TooLarge, Unavailable
 from kvstore.operations import Compare, Delete, DeleteRange, Found, Get, Put, TxnDone, TxnOperation
+from kvstore.runs import inputs
 from kvstore.runs.errors import RunConflict, UnreadableRecord
 from kvstore.runs.gates import free_slot, move_ticket
 from kvstore.runs.generations import Seen
@@ -26,28 +27,23 @@ Check = Callable[[Run], None]  # raises to refuse the record on which a change w
 
 
 async def start(store: Store, run: Run, arguments: bytes) -> bool:
-    """Return whether the run is new. An existing run of the same workflow keeps its input."""
-    return (await start_and_read(store, run, arguments)).failed is None
+    """Return whether the run is new. Raises RunConflict if its id was used for another workflow or other arguments."""
+    return is_new(run, arguments, await try_start(store, run, arguments), inputs.differ_without_hints)
 
 
-async def start_and_read(store: Store, run: Run, arguments: bytes, *reads: Get) -> TxnDone:
-    """As `start`. If the run is new, the last results are those of `reads`."""
+async def try_start(store: Store, run: Run, arguments: bytes, *reads: Get) -> TxnDone:
+    """Pass the outcome to `is_new`. If the run is new, the last results are those of `reads`."""
     _check_size("input", arguments, PAYLOAD_BYTES_MAX)
     plan = create(run, arguments)
-    done = await store.txn(plan.conditions, [*plan.then, *reads], [Get(0, RunKeys(run.id).record)])
+    return await store.txn(plan.conditions, [*plan.then, *reads], [Get(0, key) for key in inputs.keys_to_read(run.id)])
+
+
+def is_new(run: Run, arguments: bytes, done: TxnDone, differ: inputs.Differ) -> bool:
+    """Raises RunConflict unless the start has created the run, or repeats the one that did."""
     if done.failed is not None:
-        assert isinstance(done.results[0], Found)
-        check_existing(run, done.results[0].value)
-    return done
-
-
-def check_existing(run: Run, record: bytes) -> None:
-    """Raises RunConflict unless starting `run` repeats the start of the stored one."""
-    existing = decode(Run, record)
-    if existing.deleting:
-        raise RunConflict(f"run {run.id!r} is partly deleted: delete it again before reusing its id")
-    if existing.name != run.name:
-        raise RunConflict(f"the id {run.id!r} belongs to a run of workflow {existing.name!r}, not {run.name!r}")
+        stored = [found.value if isinstance(found, Found) else None for found in done.results]
+        inputs.check_repeat(run, arguments, stored, differ)
+    return done.failed is None
 
 
 async def signal(
@@ -63,6 +59,7 @@ async def signal(
     """Return False if the run already has a signal with this id, even if the run has finished since.
 
     If there is no such run, the signal's transaction also creates `start`, which is a new run and its input.
+    That input is not compared with an existing run's, since any sender may be the first.
     """
     escape_name(name, "signal name")
     _check_size("signal", value, SIGNAL_BYTES_MAX)
@@ -73,7 +70,7 @@ async def signal(
         if start is None:
             stored = await require(store, run_id)
         elif (found := await find(store, run_id)) is not None:
-            check_existing(start[0], (stored := found).data)
+            inputs.check_workflow(start[0], (stored := found).run)
         else:
             _check_size("input", start[1], PAYLOAD_BYTES_MAX)
             inbox = Transition([], [Put(0, key, encode(message)), Put(0, keys.wake, b""), count])

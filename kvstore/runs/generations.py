@@ -62,10 +62,12 @@ def next_generation(run: Run, now: int, *, nonce: str, version: int, signals_rea
     )
 
 
-def continue_run(run: Run, new: Run, arguments: bytes, seen: bytes | None) -> Transition:
+def continue_run(run: Run, new: Run, old_input: bytes, arguments: bytes, seen: bytes | None) -> Transition:
     """`seen` is None if it does not change."""
     keys = RunKeys(run.id)
     then = [*move(run, new), Put(0, keys.input, arguments), Put(0, keys.leftovers, b"")]
+    if not run.generation:  # a repeated start is compared with it
+        then.append(Put(0, keys.zeroth_input, old_input))
     return Transition([owned(run)], then if seen is None else [*then, Put(0, keys.seen, seen)])
 
 

@@ -13,7 +13,8 @@ workflows/PP/run/{ID}/result        payload
 workflows/PP/run/{ID}/seen          the last signals that earlier generations read
 workflows/PP/run/{ID}/signals       empty; its version counts signals
 workflows/PP/run/{ID}/wake          empty; its version counts messages
-workflows/PP/run/{ID}/written/N/P   Chunk of the stream N, up to position P. Last, so that other reads can end before it
+workflows/PP/run/{ID}/written/N/P   Chunk of the stream N, up to position P. Late, so that other reads can end before it
+workflows/PP/run/{ID}/zeroth-input  payload: the input of generation 0, once the run has continued as new
 workflows/PP/due/NAME/V/TIME/ID     a copy of the Run, claimable from TIME on; V is its version or `any`
 workflows/PP/first/NAME/V/RANK/ID   the same for a run with a priority, once it is due; RANK is 7 digits and a TIME
 workflows/PP/future/TIME/ID         the same for a run with a priority, until it is due
@@ -236,6 +237,10 @@ class RunKeys:
     @property
     def chunks(self) -> bytes:
         return self.prefix + b"written/"
+
+    @property
+    def zeroth_input(self) -> bytes:
+        return self.prefix + b"zeroth-input"
 
     def entry(self, position: str) -> bytes:
         return self.journal + escape(position, "journal position", POSITION_BYTES_MAX)

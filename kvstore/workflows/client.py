@@ -8,10 +8,10 @@ from typing import Any, overload
 
 from msgspec.structs import replace
 
-from kvstore.client import Client, Invalid, KVError, Put, SyncClient, SyncTransaction, Transaction
+from kvstore.client import Client, Invalid, KVError, Put, SyncClient, SyncTransaction, Transaction, TxnDone
 from kvstore.recipes.arguments import checked_timeout
 from kvstore.recipes.bridge import Recipe, bridged
-from kvstore.runs import control, envelope, fork, queries, schedule_control, transitions
+from kvstore.runs import control, envelope, fork, inputs, queries, schedule_control, transitions
 from kvstore.runs.keys import RunKeys
 from kvstore.runs.limits import LIST_RUNS_MAX, LIST_SCHEDULES_MAX, SIGNAL_BYTES_MAX
 from kvstore.runs.options import StartOptions
@@ -19,7 +19,7 @@ from kvstore.runs.records import Run, Status
 from kvstore.runs.schedules import Definition, Overlap, ScheduleKeys
 from kvstore.runs.transitions import create, new_run
 from kvstore.runs.views import RunDetail, RunInfo, RunPage, ScheduleDetail, ScheduleInfo, SchedulePage
-from kvstore.workflows import origins, tracing
+from kvstore.workflows import origins, repeats, tracing
 from kvstore.workflows.client_types import typed_result, typed_schedule, typed_start, typed_start_in
 from kvstore.workflows.definitions import Duration, Workflow
 from kvstore.workflows.errors import STOPPED_BY
@@ -62,14 +62,14 @@ class Workflows[C: Client | SyncClient](Recipe[C]):
         Runs with a higher `priority` go first. The run begins no earlier than `delay` seconds from now. `list` finds
         it by its `tags`.
 
-        If the id exists, nothing changes; if it belongs to another workflow, this raises RunConflict. After an unknown
-        outcome, the error's `detail` is the id with which to repeat the call.
+        If the id exists, nothing changes; if it was used for another workflow or other arguments, this raises
+        RunConflict. After an unknown outcome, the error's `detail` is the id with which to repeat the call.
         """
         run, arguments = self._prepare(workflow, args, id, options := StartOptions(priority, delay, tags))
         run = _dated(run, options, await self._start_time(kv, workflow, run.id))
         try:
             with tracing.starting(run) as run:
-                await self._create(kv, run, arguments)
+                control.is_new(run, arguments, await self._create(kv, run, arguments), self._differ(workflow, args))
             self._latest_start = max(self._latest_start, run.created_at)
         except KVError as error:
             if error.definite:
@@ -99,22 +99,26 @@ class Workflows[C: Client | SyncClient](Recipe[C]):
         run, arguments = self._prepare(workflow, args, id, options := StartOptions(priority, delay, tags))
         run = tracing.linked(run)  # no span of its own, because a transaction may run several times
 
-        def write(existing: bytes | None) -> str:
-            if existing is not None:
-                control.check_existing(run, existing)
-                return run.id
+        keys = inputs.keys_to_read(run.id)
+
+        def write() -> str:
             now, sequence = self._sequence.date(self._now())
             for put in create(replace(_dated(run, options, now), sequence=sequence + 1), arguments).then:
                 assert isinstance(put, Put)
                 txn.put(put.key, put.value)
             return run.id
 
-        async def write_after(read: Coroutine[Any, Any, bytes | None]) -> str:
-            return write(await read)
+        def repeat(stored: Sequence[bytes | None]) -> str:
+            inputs.check_repeat(run, arguments, stored, self._differ(workflow, args))
+            return run.id
 
-        key = RunKeys(run.id).record
-        # The read begins here, so that the transaction refuses to commit if the caller forgets `await`.
-        return write_after(txn.get(key)) if isinstance(txn, Transaction) else write(txn.get(key))
+        async def write_after(txn: Transaction, record: Coroutine[Any, Any, bytes | None]) -> str:
+            return write() if await record is None else repeat(await txn.get_many(keys))
+
+        if isinstance(txn, Transaction):
+            # The read begins here, so that the transaction refuses to commit if the caller forgets `await`.
+            return write_after(txn, txn.get(keys[0]))
+        return write() if txn.get(keys[0]) is None else repeat(txn.get_many(keys))
 
     @typed_result
     @bridged
@@ -359,8 +363,16 @@ class Workflows[C: Client | SyncClient](Recipe[C]):
         unlimited = isinstance(workflow, Workflow) and workflow.flow is None
         return earliest if not unlimited and 0 < earliest - now <= TRAILING_SECONDS_MAX * 1000 else now
 
-    async def _create(self, kv: Client, run: Run, arguments: bytes) -> None:
-        await control.start(kv, run, arguments)
+    async def _create(self, kv: Client, run: Run, arguments: bytes) -> TxnDone:
+        return await control.try_start(kv, run, arguments)
+
+    def _differ(self, workflow: Workflow[..., Any] | str, args: Sequence[Any]) -> inputs.Differ:
+        return partial(repeats.differ, workflow, self._payloads, partial(self._encode, workflow, args))
+
+    def _encode(self, workflow: Workflow[..., Any] | str, args: Sequence[Any]) -> bytes:
+        if isinstance(workflow, str):
+            return payload.encode_input(args, workflow, self._payloads)
+        return workflow.signature.encode_arguments(args, payloads=self._payloads)
 
     def _local_ending(self, run_id: str) -> asyncio.Future[Ending | None] | None:
         """How an execution in this process finishes the run, if there is one."""
@@ -380,14 +392,13 @@ class Workflows[C: Client | SyncClient](Recipe[C]):
         self, workflow: Workflow[..., Any] | str, args: Sequence[Any], run_id: str | None, options: StartOptions
     ) -> tuple[Run, bytes]:
         if isinstance(workflow, str):
-            name, version, arguments = workflow, None, payload.encode_input(args, workflow, self._payloads)
+            name, version = workflow, None
         elif isinstance(workflow, Workflow):
             name, version = workflow.name, workflow.version
-            arguments = workflow.signature.encode_arguments(args, payloads=self._payloads)
             self._started[name, version] = workflow
         else:
             raise TypeError(f"expected a @workflow function or its name, not {workflow!r}")
-        nonce = self._random_id()
+        arguments, nonce = self._encode(workflow, args), self._random_id()
         run = new_run(nonce if run_id is None else run_id, name, nonce=nonce, now=self._now(), version=version)
         run = replace(run, noted=True) if isinstance(workflow, str) else origins.noted_in(run, workflow.origin)
         return options.apply(run), arguments

@@ -9,7 +9,7 @@ from typing import Any
 
 from prometheus_client import CollectorRegistry
 
-from kvstore.client import Client, SyncClient
+from kvstore.client import Client, SyncClient, TxnDone
 from kvstore.recipes.bridge import Resource, bridged
 from kvstore.recipes.retrier import Retrier
 from kvstore.recipes.tasks import spawn, stop
@@ -216,10 +216,10 @@ class EagerWorkflows[C: Client | SyncClient](Workflows[C]):
         self._payloads = payloads  # with the worker's `strict`
         self._membership = membership
 
-    async def _create(self, kv: Client, run: Run, arguments: bytes) -> None:
+    async def _create(self, kv: Client, run: Run, arguments: bytes) -> TxnDone:
         membership = self._local()
         created = membership.start(run, arguments) if membership and run.due_at == run.created_at else None
-        await (super()._create(kv, run, arguments) if created is None else created)
+        return await (super()._create(kv, run, arguments) if created is None else created)
 
     def _local_ending(self, run_id: str) -> asyncio.Future[Ending | None] | None:
         membership = self._local()

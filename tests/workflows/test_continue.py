@@ -217,7 +217,8 @@ async def test_the_heartbeat_of_a_failed_step_does_not_outlive_its_generation(dr
     await driver.kv.txn(*plan)
     items = [item async for item in driver.kv.scan(prefix=keys.prefix)] if read_by_claim else None
     assert await Execution(driver, {1: gather_signals}, run, items).run() == "waiting"
-    assert await key_names(driver.kv, run_id) == ["input", "journal/1", "record", "seen", "signals", "wake"]
+    kept = ["input", "journal/1", "record", "seen", "signals", "wake", "zeroth-input"]
+    assert await key_names(driver.kv, run_id) == kept
 
 
 @driven

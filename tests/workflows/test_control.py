@@ -47,7 +47,8 @@ def intercepted(kv, txn):
 async def test_start_is_idempotent(kv):
     runs = Workflows(kv)
     assert await asyncio.gather(*(runs.start("w", 1, id="a") for _ in range(5))) == ["a"] * 5
-    await runs.start("w", 2, id="a")
+    with pytest.raises(RunConflict, match="other arguments"):
+        await runs.start("w", 2, id="a")
     assert (await runs.describe("a")).input == [1]
     with pytest.raises(RunConflict, match="workflow 'w', not 'other'"):
         await runs.start("other", id="a")
@@ -79,7 +80,7 @@ async def test_start_commits_with_the_transaction(kv):
 
     with pytest.raises(KeyError):
         await kv.transact(abort)
-    await kv.transact(lambda txn: asyncio.gather(*(runs.start_in(txn, "w", n, id="a") for n in (1, 2))))
+    await kv.transact(lambda txn: asyncio.gather(*(runs.start_in(txn, "w", 1, id="a") for _ in range(2))))
     with pytest.raises(RunConflict):
         await kv.transact(lambda txn: runs.start_in(txn, "other", id="a"))
     assert [run.id for run in await runs.list()] == ["a"]

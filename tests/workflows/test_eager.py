@@ -72,9 +72,9 @@ async def test_an_existing_id_is_not_executed_again(cluster, kv, runs):
         await runs.start("other", id="taken")
         with pytest.raises(RunConflict, match="belongs to"):
             await worker.runs.start(job, id="taken")
-        await asyncio.gather(*(worker.runs.start(job, seconds, id="a") for seconds in (0.25, 0.5)))
+        await asyncio.gather(*(worker.runs.start(job, 0.25, id="a") for _ in range(2)))
         assert await worker.runs.result("a") == 0.25
-        assert await worker.runs.result(await worker.runs.start(job, 0.5, id="a")) == 0.25
+        assert await worker.runs.result(await worker.runs.start(job, 0.25, id="a")) == 0.25
         assert metric(worker, "steps_total", step="work", outcome="completed") == 1
 
 

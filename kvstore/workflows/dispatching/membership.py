@@ -12,7 +12,7 @@ from contextlib import ExitStack, suppress
 from dataclasses import dataclass
 from functools import partial
 
-from kvstore.client import Client, KVError, Unavailable
+from kvstore.client import Client, KVError, TxnDone, Unavailable
 from kvstore.recipes.mirror import Records, follow
 from kvstore.recipes.retrier import Retrier
 from kvstore.recipes.tasks import first, spawn
@@ -129,12 +129,12 @@ class Membership:
             self._start("start a scheduled run", partial(cron.run, self._kv, self._started_at // 1000))
         self._start("apply a time correction to schedules", self._schedules.follow_corrections)
 
-    def start(self, run: Run, arguments: bytes) -> asyncio.Future[None] | None:
+    def start(self, run: Run, arguments: bytes) -> asyncio.Future[TxnDone] | None:
         """Create a run and execute it here. The future gets the outcome of the creation. None if nothing was done."""
         workflow = served(self._settings.catalog, run)
         if workflow is None or workflow.flow is not None or self._lease.lost:  # a limited run must pass its gate
             return None
-        created: asyncio.Future[None] = self.loop.create_future()
+        created: asyncio.Future[TxnDone] = self.loop.create_future()
         if (task := self._runs.offer(run.id, partial(self._runner.start, run, arguments, created))) is None:
             return None
 

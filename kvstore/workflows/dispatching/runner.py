@@ -11,7 +11,7 @@ from contextlib import contextmanager
 
 from msgspec.structs import replace
 
-from kvstore.client import Client, Found, Get, Invalid, Item, KVError, Lease, Page, Scan, TooLarge
+from kvstore.client import Client, Found, Get, Invalid, Item, KVError, Lease, Page, Scan, TooLarge, TxnDone
 from kvstore.recipes.retrier import RETRY_SECONDS_MAX, Retrier
 from kvstore.runs import control, transitions
 from kvstore.runs.errors import UnreadableRecord
@@ -119,13 +119,13 @@ class Runner:
                     items = _new_group(keys, arguments, last)
                 await self._execute(claim, items)
 
-    async def start(self, new: Run, arguments: bytes, created: asyncio.Future[None]) -> None:
+    async def start(self, new: Run, arguments: bytes, created: asyncio.Future[TxnDone]) -> None:
         """Create a run that is already claimed, and execute it. `created` gets the outcome of the creation."""
         run = transitions.claimed(new, self._worker, new.created_at, *self._version_and_code(new))
         keys = RunKeys(run.id)
         with self._claiming(run) as claim:
             try:
-                done = await control.start_and_read(self._kv, run, arguments, Get(0, keys.owner))
+                done = await control.try_start(self._kv, run, arguments, Get(0, keys.owner))
                 self._after_claim(run)
             except Exception as error:
                 self._recover(run, error)
@@ -133,7 +133,7 @@ class Runner:
                     created.set_exception(error)
                 return
             if not created.done():  # the caller may have been cancelled
-                created.set_result(None)
+                created.set_result(done)
             if done.failed is None and not self._draining:
                 self._metrics.eager_starts.inc()
                 await self._execute(claim, _new_group(keys, arguments, done.results[-1]))

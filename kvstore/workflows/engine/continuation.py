@@ -44,7 +44,7 @@ async def continue_run(journal: Journal, arguments: bytes, version: int, unseen:
         seen = generations.Seen(await _get(journal, keys.seen) if run.signals_read else None).extended(read)
     nonce = digest(run, "continue")[:24]
     new = generations.next_generation(run, journal.now(), nonce=nonce, version=version, signals_read=len(read))
-    await journal.leave(generations.continue_run(run, new, arguments, seen), "pending", nonce)
+    await journal.leave(generations.continue_run(run, new, journal.input, arguments, seen), "pending", nonce)
     logs.signals_unread(run, "continued as new", dropped)
 
 
