@@ -276,7 +276,7 @@ _WORKFLOWS = (
           "List one page of runs, newest first.",
           _ok("RunPage"), _WRITE, "keyspace runStatus runName runTag runLimit cursor timeout"),
     Route("POST /v1/workflows/{keyspace}", Need.GRANT, lambda api: api.workflows.start, "startRun",
-          "Start a run, unless its id exists.",
+          "Start a run. An id that was used with other arguments is a conflict.",
           {**_ok("RunStarted"), "201": _ok("RunStarted", "The run is new.")["200"]}, _WRITE,
           "keyspace runKey runTrace timeout", body=_document("StartRun")),
     Route("GET /v1/workflows/{keyspace}/{id}", Need.GRANT, lambda api: api.workflows.show, "showRun",

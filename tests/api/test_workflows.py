@@ -51,7 +51,7 @@ async def test_a_worker_executes_what_rest_starts_signals_and_retries(api):
 
     start = {"name": "total", "id": "t", "args": [1, 2]}
     assert await call(api, "POST", "", start) == (201, {"id": "t", "created": True})
-    assert await call(api, "POST", "", start | {"args": []}) == (200, {"id": "t", "created": False})
+    assert await call(api, "POST", "", start) == (200, {"id": "t", "created": False})
     async with Worker(api.kv, [total]):
         with pytest.raises(RunFailed):
             await Workflows(api.kv).result("t", timeout=30)

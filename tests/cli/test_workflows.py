@@ -45,6 +45,9 @@ def test_a_run_from_start_to_deletion(ctl: Kvctl) -> None:
     started = ctl("workflows", "start", "order", "--id", "1", "--input", '{"name": "book"}')
     assert started.stdout == "1\n"
     assert "no worker serves 'order'" in started.stderr
+    again = ("workflows", "start", "order", "--id", "1", "--input")
+    assert ctl(*again, '{"name": "book"}').stdout == "1\n"
+    assert "other arguments" in ctl(*again, '{"name": "pen"}', exit_code=4).stderr
     signal = ("workflows", "signal", "1", CONTROLS, "--input", '"s"', "--signal-id", "x")
     assert [ctl.json(*signal)["sent"] for _ in range(2)] == [True, False]
     with SyncClient(ctl.endpoints) as kv, Worker(kv, [order]):
@@ -56,7 +59,7 @@ def test_a_run_from_start_to_deletion(ctl: Kvctl) -> None:
         assert shown["result"] == {"name": "books"}
         assert [entry["kind"] for entry in shown["timeline"]] == ["signal", "step"]
         runs = Workflows(kv)
-        assert runs.result(kv.transact(lambda txn: runs.start_in(txn, order, Item("pen"), id="1"))) == Item("books")
+        assert runs.result(kv.transact(lambda txn: runs.start_in(txn, order, Item("book"), id="1"))) == Item("books")
     assert [ctl.json("workflows", "delete", "1")["deleted"] for _ in range(2)] == [True, False]
     assert ctl.json("workflows", "list") == {"runs": [], "cursor": None}
 

@@ -65,7 +65,7 @@ workflows.add_command(schedules)
 async def start(target: Target, name: str, run_id: str | None, arguments: list[Any] | None, **options: Any) -> None:
     """Start a run of the workflow NAME, and print its id.
 
-    Exits with 4 if the id belongs to another workflow.
+    Exits with 4 if the id was used for another workflow or another input.
     """
     async with connect(target) as (client, runs):
         run_id = await runs.start(name, *arguments or (), id=run_id, **options)
