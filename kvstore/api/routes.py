@@ -287,7 +287,7 @@ _WORKFLOWS = (
           _ok("RunPublished"), _WRITE, "keyspace runId publishedName timeout"),
     Route("GET /v1/workflows/{keyspace}/{id}/streams/{name}", Need.GRANT, lambda api: api.run_streams.page,
           "readStream", "Read one page of the values that a run has emitted, without waiting for more.",
-          _ok("StreamPage"), _WRITE, "keyspace runId streamName streamAfter streamLimit timeout"),
+          _ok("StreamPage"), _WRITE, "keyspace runId streamName streamAfter streamLimit streamReplaced timeout"),
     Route("GET /v1/workflows/{keyspace}/{id}/streams/{name}/events", Need.GRANT, lambda api: api.run_streams.follow,
           "followStream", "Follow a run's stream as server-sent events, until the run finishes or pauses.",
           _FOLLOWING, _WRITE, "keyspace runId streamName streamAfter streamEventId timeout", streaming=True),
