@@ -1,15 +1,19 @@
 """What workflow and step code can know about its run."""
 
+import asyncio
 import hashlib
 import logging
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable
 from concurrent.futures import Future
 from contextvars import ContextVar
 from dataclasses import dataclass, field
 from typing import Any
 
+from kvstore.runs.keys import escape_name
+from kvstore.runs.limits import EMITTED_BYTES_MAX, PUBLISHED_BYTES_MAX
 from kvstore.runs.records import Run
 from kvstore.workflows import logs
+from kvstore.workflows.awaitables import Done, Waiting
 from kvstore.workflows.values.payload import PLAIN, Payloads
 
 Emitter = Callable[[str, bytes], Future[None] | None]  # the step must wait for the future, if there is one
@@ -53,6 +57,23 @@ class RunContext:
         """
         self.progress.beat(details)
 
+    def emit(self, name: str, value: Any) -> Awaitable[None]:
+        """In a step: as `emit`, but it works on any thread, such as those of a pool."""
+        if self.emitter is None:
+            raise RuntimeError("workflow code cannot use current().emit: call emit()")
+        if (room := self.emitter(name, emitted_payload(self.payloads, name, value))) is not None:
+            if asyncio._get_running_loop() is not None:
+                return Waiting(room)
+            room.result()
+        return Done()
+
+    def publish(self, name: str, value: Any) -> Awaitable[None]:
+        """In a step: as `publish`, but it works on any thread."""
+        if self.publisher is None:
+            raise RuntimeError("workflow code cannot use current().publish: call publish()")
+        self.publisher(name, published_payload(self.payloads, name, value))
+        return Done()
+
     @property
     def heartbeat_details(self) -> Any:
         """In a step: the last details that an earlier attempt stored, or None. A crash may lose the last second's."""
@@ -91,8 +112,18 @@ def current() -> RunContext:
     """Describe the calling workflow or step."""
     context = CURRENT.get()
     if context is None:
-        raise RuntimeError("current() works only inside a workflow or a step")
+        raise RuntimeError("current() works only inside a workflow or a step: pass its result to a step's own threads")
     return context
+
+
+def emitted_payload(payloads: Payloads, name: str, value: Any) -> bytes:
+    escape_name(name, "stream name")
+    return payloads.encode(value, f"the value for stream {name!r}", EMITTED_BYTES_MAX)
+
+
+def published_payload(payloads: Payloads, name: str, value: Any) -> bytes:
+    escape_name(name, "published value's name")
+    return payloads.encode(value, f"the published value {name!r}", PUBLISHED_BYTES_MAX)
 
 
 def digest(run: Run, *parts: object) -> str:

@@ -2,6 +2,7 @@
 
 import json
 import threading
+from concurrent.futures import ThreadPoolExecutor
 from urllib.parse import quote
 
 import pytest
@@ -152,3 +153,31 @@ async def test_a_thread_that_outlives_its_attempt_adds_nothing():
     async with LocalCluster(1) as cluster, cluster.client() as kv, Worker(kv, [patient]) as worker:
         events = [one.value async for one in worker.runs.stream(await worker.runs.start(patient), "out").events()]
     assert (late.is_set(), events[:3], "late" in events) == (True, [1, None, 2], False)
+
+
+async def test_the_threads_of_a_steps_pool_report_through_its_context():
+    @step(backoff=0.01)
+    def resize() -> object:
+        def report(number: int) -> None:
+            run.emit("out", number)
+            run.publish("state", "resizing")
+
+        if (run := current()).attempt > 1:
+            return run.heartbeat_details
+        with ThreadPoolExecutor(4) as pool:
+            with pytest.raises(RuntimeError, match=r"run = current\(\)"):
+                pool.submit(emit, "out", 0).result()
+            list(pool.map(report, range(100)))
+            pool.submit(run.heartbeat, "all").result()
+        raise ConnectionError
+
+    @workflow
+    async def album() -> object:
+        with pytest.raises(RuntimeError, match="workflow code cannot"):
+            current().emit("out", 0)
+        return await resize()
+
+    async with LocalCluster(1) as cluster, cluster.client() as kv, Worker(kv, [album]) as worker:
+        assert await worker.runs.result(run_id := await worker.runs.start(album)) == "all"
+        assert sorted([value async for value in worker.runs.stream(run_id, "out")]) == list(range(100))
+        assert await worker.runs.published(run_id, "state") == "resizing"
