@@ -28,6 +28,8 @@ for module, names in (
 ):
     for name in names.split():
         delattr(module, name)
+"""
+KVCTL_COMMANDS = """
 from kvstore.cli.main import kvctl
 codes = {}
 for command in sys.argv[1:]:
@@ -36,6 +38,33 @@ for command in sys.argv[1:]:
     except SystemExit as end:
         codes[command] = end.code
 print(json.dumps(codes))
+"""
+WORKER = """
+import threading
+del signal.SIGURG, signal.pthread_kill, signal.pthread_sigmask
+from kvstore.cli.main import kvstore
+from kvstore.client import SyncClient
+from kvstore.system import kill_timer
+from kvstore.workflows import Workflows
+from kvstore.workflows.supervision import keeper
+keeper.sys = kill_timer.sys = type("sys", (), {"platform": "win32"})
+def use():
+    try:
+        with SyncClient(sys.argv[1], timeout=60) as kv:
+            print((runs := Workflows(kv)).result(runs.start("job"), timeout=60))
+    finally:
+        signal.raise_signal(signal.SIGINT)
+threading.Thread(target=use).start()
+kvstore(["worker", "jobs", "--endpoints", sys.argv[1]])
+"""
+JOBS = """
+from kvstore.workflows import step, workflow
+@step
+def answer() -> int:
+    return 42
+@workflow
+async def job() -> int:
+    return await answer()
 """
 
 
@@ -64,7 +93,7 @@ def test_kvctl_without_uvloop_and_posix(tmp_path: Path) -> None:
     assert {command.split()[0] for command in succeeding + others} >= set().union(*KVCTL.values())
     with three_nodes() as cluster:
         result = subprocess.run(
-            [sys.executable, "-c", WITHOUT_POSIX, *succeeding, *others],
+            [sys.executable, "-c", WITHOUT_POSIX + KVCTL_COMMANDS, *succeeding, *others],
             env=os.environ | {"KVCTL_ENDPOINTS": endpoints_of(cluster), "KVCTL_TRACEBACK": "1"},
             input='{"then": [{"op": "get", "key": "a"}]}',
             cwd=tmp_path,
@@ -76,6 +105,16 @@ def test_kvctl_without_uvloop_and_posix(tmp_path: Path) -> None:
     assert [command for command in succeeding if codes[command]] == [], result.stderr
     assert result.stderr.count("UNSUPPORTED") == 1, "only a node's data directory needs POSIX"
     assert sorted(path.name for path in tmp_path.iterdir()) == ["a.gz", "b.tar", "certs", "cluster", "folder"]
+
+
+@pytest.mark.slow
+def test_a_worker_without_uvloop_and_posix(tmp_path: Path) -> None:
+    (tmp_path / "jobs.py").write_text(JOBS)
+    with three_nodes() as cluster:
+        command = [sys.executable, "-c", WITHOUT_POSIX + WORKER, endpoints_of(cluster)]
+        result = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True, timeout=90)
+    assert (result.returncode, result.stdout.split()[-1:]) == (0, ["42"]), result.stderr
+    assert "Traceback" not in result.stderr
 
 
 def test_backups_exclude_each_other_without_flock(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -19,11 +19,11 @@ import subprocess
 import sys
 import tempfile
 import threading
-import time
 from contextlib import suppress
 from pathlib import Path
 from typing import NamedTuple
 
+from kvstore.base.clock import SystemClock
 from kvstore.client import Client, KVError, Lease, LeaseNotFound
 
 LOOKS_PER_TTL = 6
@@ -41,8 +41,8 @@ log = logging.getLogger("kvstore.workflows.worker")
 
 
 def _clock() -> float:
-    """The same in both processes. Where it can, it includes the time that the machine was suspended."""
-    return time.clock_gettime(getattr(time, "CLOCK_BOOTTIME", time.CLOCK_MONOTONIC))
+    """The same in both processes. It includes the time that the machine was suspended."""
+    return SystemClock().boot_ms() / 1000
 
 
 def _times(descriptor: int) -> memoryview[float]:
@@ -107,6 +107,8 @@ class Keeper:
         return _clock() - self._times[_RENEWED]
 
     def _spawn(self) -> None:
+        if sys.platform == "win32":
+            raise OSError("on Windows, a helper process cannot inherit the worker's memory")
         if not Path(sys.executable or "").name.lower().startswith(("python", "pypy")):  # such as uWSGI
             raise OSError(f"{sys.executable!r} is not a Python interpreter")
         with tempfile.TemporaryFile() as file:
