@@ -45,7 +45,7 @@ async def put(
 ) -> tuple[ScheduleInfo, bool]:
     """Create or update a schedule, and also return whether it is new. A paused one stays paused."""
     input_key, corrections = ScheduleKeys(name).input, store.time_corrections
-    definition.check(corrections.real(now))
+    definition = definition.checked(corrections.real(now))
     if len(arguments) > PAYLOAD_BYTES_MAX:
         raise TooLarge(f"the input has {len(arguments)} bytes; at most {PAYLOAD_BYTES_MAX} are allowed")
     for _ in _attempts(name):
@@ -121,7 +121,7 @@ def _info(schedule: StoredSchedule, corrections: Corrections) -> ScheduleInfo:
     return ScheduleInfo(
         name=schedule.name,
         workflow=definition.workflow,
-        cron=definition.cron,
+        cron=definition.written or definition.cron,
         timezone=definition.timezone,
         overlap=definition.overlap,
         priority=definition.priority,

@@ -24,7 +24,7 @@ from kvstore.operations import Delete, Put, TxnOperation
 from kvstore.runs import keys
 from kvstore.runs.limits import CRON_CHARACTERS_MAX
 from kvstore.runs.records import Record, Time, encode
-from kvstore.runs.ticks import Schedule, tick_id
+from kvstore.runs.ticks import Schedule, portable_zones, tick_id
 
 RECORDS = keys.ROOT + b"cron/schedule/"  # the cursor of a workflow's own cron is `cron/NAME`, without a further slash
 INPUTS = keys.ROOT + b"schedule-input/"
@@ -44,6 +44,7 @@ class Definition(Record, frozen=True):
     tags: dict[str, str] = field(default_factory=dict)
     origin: tuple[str, ...] = ()  # see kvstore.workflows.origins
     noted: bool = False
+    written: str = ""  # the caller's expression, if `cron` is its classic form
 
     def ticks(self) -> Schedule:
         """Raises Invalid, also if this machine lacks the time zone."""
@@ -55,13 +56,16 @@ class Definition(Record, frozen=True):
         except ValueError as error:
             raise Invalid(str(error)) from None
 
-    def check(self, now: int) -> None:
-        """Raises Invalid. `StartOptions` checks the priority and the tags."""
+    def checked(self, now: int) -> Definition:
+        """As it is stored, which every worker can read. Raises Invalid. `StartOptions` checks the priority and tags."""
         keys.escape_name(self.workflow)
         if self.overlap not in get_args(Overlap):
             raise Invalid(f'overlap must be "allow" or "skip", not {self.overlap!r:.60}')
-        if self.ticks().after(now // 1000) is None:
+        if (ticks := self.ticks()).after(now // 1000) is None:
             raise Invalid(f"the cron expression {self.cron!r} matches no future time")
+        if self.timezone not in portable_zones():
+            raise Invalid(f"only some machines know the time zone {self.timezone!r}: use a name such as 'Europe/Paris'")
+        return self if ticks.expression == self.cron else replace(self, cron=ticks.expression, written=self.cron)
 
 
 class StoredSchedule(Record, frozen=True):

@@ -1,12 +1,13 @@
 """Cron ticks, including the days on which clocks change."""
 
+import zoneinfo
 from datetime import datetime
 from random import Random
 from zoneinfo import ZoneInfo
 
 import pytest
 
-from kvstore.runs.ticks import Schedule
+from kvstore.runs.ticks import Schedule, portable_zones
 
 
 @pytest.mark.parametrize(
@@ -25,7 +26,9 @@ def test_a_daily_schedule_ticks_once_when_clocks_change(times):
     assert schedule.latest(ticks[1], ticks[2] - 1) is None
 
 
-@pytest.mark.parametrize("text", ["", "61 * * * *", "0 0 31 2 *", "*/0 * * * *", "Europe", "../x", "² * * * *", 5])
+@pytest.mark.parametrize(
+    "text", ["", "61 * * * *", "0 0 31 2 *", "*/0 * * * *", "Europe", "../x", "² * * * *", "@reboot", 5]
+)
 def test_bad_expressions_and_zones_are_refused(text):
     with pytest.raises(ValueError, match="invalid cron expression"):
         Schedule(text)
@@ -60,3 +63,35 @@ def test_a_seconds_field_does_not_change_the_minutes_when_clocks_change(zone):
             assert ticks_between(six, start, end) == expected, (field, five)
             now = rng.randrange(expected[0], end)
             assert six.latest(start, now) == max(tick for tick in expected if tick <= now), (field, five)
+
+
+@pytest.mark.parametrize(
+    ("expression", "days"),
+    [
+        ("@daily", [1, 2, 3, 4, 5, 6, 7]),
+        (" @MIDNIGHT", [1, 2, 3, 4, 5, 6, 7]),
+        ("@weekly", [7]),
+        ("@monthly", [1]),
+        ("@yearly", [1]),
+        ("0 0 * * SAT-SUN", [6, 7]),
+        ("0 0 0 * * wed,fri-mon", [1, 3, 5, 6, 7]),
+        ("0 0 * * 5-2/2", [2, 5, 7]),
+        ("0 0 * * 7-1", [1, 7]),
+        ("0 0 * * SUN-TUE", [1, 2, 7]),
+    ],
+)
+def test_nicknames_and_weekdays_that_wrap(expression, days):
+    monday = 1_704_067_200  # 2024-01-01
+    ticks = ticks_between(Schedule(expression), monday - 1, monday + 7 * 86_400)
+    assert ticks == [monday + (day - 1) * 86_400 for day in days]
+
+
+def test_every_accepted_zone_is_found_without_the_systems_files():
+    assert {"UTC", "Asia/Calcutta", "Europe/Kiev", "US/Eastern"} <= portable_zones()
+    system = zoneinfo.TZPATH
+    zoneinfo.reset_tzpath([])
+    ZoneInfo.clear_cache()
+    try:
+        assert all(Schedule("@hourly", zone).after(1_704_067_200) for zone in portable_zones())
+    finally:
+        zoneinfo.reset_tzpath(system)

@@ -2,6 +2,7 @@
 
 import asyncio
 import itertools
+from contextlib import AsyncExitStack
 from dataclasses import dataclass
 from datetime import UTC, datetime, timedelta
 from unittest import mock
@@ -12,10 +13,12 @@ from msgspec.structs import replace
 from jepsen import simulate
 from kvstore.base.time_corrections import UNCORRECTED
 from kvstore.client import Invalid, QuotaExceeded
-from kvstore.runs import keys, schedules
+from kvstore.runs import keys, queries, schedules
+from kvstore.runs.records import WorkerInfo, decode, encode
 from kvstore.runs.schedules import Definition, ScheduleKeys, StoredSchedule
 from kvstore.runs.ticks import tick_of
 from kvstore.workflows import PayloadError, UnreadableRecord, Worker, Workflows, sleep, step, step_context, workflow
+from kvstore.workflows.dispatching import cron as crons
 from kvstore.workflows.dispatching import schedules as dispatching
 from kvstore.workflows.errors import ScheduleNotFound
 from kvstore.workflows.primitives import scheduled_time
@@ -432,3 +435,90 @@ async def test_idle_schedules_cause_no_requests_and_no_tasks(cluster, kv, runs):
     await asyncio.gather(*(runs.schedule(f"s{number}", job, cron="0 0 29 2 *") for number in range(100)))
     assert await idle() == without
     assert without[0] == 0
+
+
+@simulated
+async def test_a_schedule_is_stored_in_a_form_that_every_worker_can_run(cluster, kv, runs):
+    for written, classic in (("@daily", "0 0 * * *"), ("0 9 * * SAT-SUN", "0 9 * * 6,0")):
+        assert (await runs.schedule("job", job, cron=written, timezone="Asia/Calcutta")).cron == written
+        stored = await kv.get_record(ScheduleKeys("job").record)
+        assert decode(StoredSchedule, stored.value).definition.cron == classic
+        await runs.schedule("job", job, cron=written, timezone="Asia/Calcutta")
+        assert await kv.get_record(ScheduleKeys("job").record) == stored
+    with mock.patch("kvstore.runs.ticks.ZoneInfo", return_value=UTC), pytest.raises(Invalid, match="only some"):
+        await runs.schedule("job", job, cron="@daily", timezone="localtime")
+
+
+def release(**options):
+    async def nightly():
+        pass
+
+    return [workflow(name="nightly", **options)(nightly)]
+
+
+@pytest.mark.parametrize(
+    ("between", "stays", "started"),
+    [
+        (None, False, [10, 20]),
+        ({"version": 2}, True, [20]),
+        ({"version": 2}, False, [20]),
+        ({"version": 3}, True, [20]),
+        ({"version": 1}, True, [10, 20]),
+    ],
+)
+def test_a_missed_tick_starts_unless_a_deployment_had_switched_the_cron_off(between, stays, started):
+    async def main(cluster, kv, runs):
+        base, on = await align(kv), release(version=2, cron=TENS)
+        async with AsyncExitStack() as other:
+            async with Worker(kv, on):
+                await asyncio.sleep(1)
+                if between is not None:
+                    await other.enter_async_context(Worker(kv, release(**between)))
+                await asyncio.sleep(1)
+            await asyncio.sleep(1)
+            if not stays:
+                await other.aclose()
+            await align(kv)
+            async with Worker(kv, on):
+                await align(kv)
+        assert await ticks(runs, base) == started
+
+    simulated(main)()
+
+
+@simulated
+async def test_a_cron_stays_on_while_any_worker_has_it_or_is_too_old_to_say(cluster, kv, runs):
+    base, on = await align(kv), release(cron=TENS)
+    async with Worker(kv, on):
+        async with Worker(kv, release()):
+            await align(kv)
+        await asyncio.sleep(1)
+    await kv.put(keys.worker_key("old"), encode(WorkerInfo(["nightly"])))
+    async with Worker(kv, release()):
+        await align(kv)
+    async with Worker(kv, on):
+        await asyncio.sleep(1)
+    assert await ticks(runs, base) == [10, 20]
+
+
+@simulated
+async def test_a_worker_that_joins_during_the_switch_keeps_its_cron_on(cluster, kv, runs):
+    base, on, workers = await align(kv), release(cron=TENS), queries.workers
+    async with Worker(kv, on):
+        await asyncio.sleep(1)
+
+    async def outdated(store):
+        found = await workers(store)
+        patch.stop()
+        await joined.enter_async_context(Worker(kv, on))
+        await asyncio.sleep(1)
+        return found
+
+    (patch := mock.patch.object(crons, "queries", mock.Mock(workers=outdated))).start()
+    async with AsyncExitStack() as joined, Worker(kv, release()):
+        await asyncio.sleep(3)
+        assert crons.queries is queries
+    await align(kv)
+    async with Worker(kv, on):
+        await asyncio.sleep(1)
+    assert await ticks(runs, base) == [10]

@@ -49,7 +49,7 @@ async def list_schedules(target: Target, prefix: str, limit: int | None, cursor:
 @schedules.command()
 @click.argument("name")
 @click.argument("workflow")
-@click.option("--cron", required=True, metavar="EXPRESSION", help="Five fields, or six with seconds first.")
+@click.option("--cron", required=True, metavar="EXPRESSION", help="Five fields, six with seconds first, or @daily.")
 @click.option("--timezone", default="UTC", show_default=True, metavar="ZONE", help="Such as Europe/Paris.")
 @click.option("--input", "arguments", metavar="JSON", type=parse_json, help="The workflow's one argument.")
 @click.option(
