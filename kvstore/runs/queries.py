@@ -18,7 +18,19 @@ from kvstore.runs.gates import Gate
 from kvstore.runs.generations import leftover_test
 from kvstore.runs.keys import RunKeys, prefix_end
 from kvstore.runs.limits import LIST_RUNS_MAX
-from kvstore.runs.records import STATUSES, Entry, Message, Published, Record, Run, StreamHead, WorkerInfo, try_decode
+from kvstore.runs.records import (
+    STATUSES,
+    Entry,
+    Failure,
+    Message,
+    Published,
+    Record,
+    Run,
+    StreamHead,
+    WorkerInfo,
+    try_decode,
+    with_error,
+)
 from kvstore.runs.rules import GUARD, INPUT
 from kvstore.runs.store import Store, find_readable, require, scan
 from kvstore.runs.tags import checked_tags
@@ -31,7 +43,13 @@ LIST_ROUNDS_MAX = 4
 ROUND_KEYS = 64  # per partition
 
 
-async def describe(store: Store, run_id: str, *, decode: Callable[[bytes | None], Any] = value_of) -> RunDetail:
+async def describe(
+    store: Store,
+    run_id: str,
+    *,
+    decode: Callable[[bytes | None], Any] = value_of,
+    show: Callable[[Failure], Failure] = lambda failure: failure,
+) -> RunDetail:
     """Raises RunNotFound. The timeline of an unfinished run may be newer than its status."""
     run, keys = (await require(store, run_id)).run, RunKeys(run_id)
     leftover = await _leftovers(store, keys) if run.generation else None
@@ -50,6 +68,7 @@ async def describe(store: Store, run_id: str, *, decode: Callable[[bytes | None]
         _read(store, keys.publications, Published, leftover),
         _read(store, keys.streams, StreamHead, leftover),
     )
+    run, journal = with_error(run, show), {key: with_error(entry, show) for key, entry in journal.items()}
     consumed = {entry.ref for entry in journal.values() if entry.kind == "signal"}
     corrections = store.time_corrections
     return RunDetail(
@@ -76,7 +95,7 @@ async def describe(store: Store, run_id: str, *, decode: Callable[[bytes | None]
                 sent_at=corrections.real(one.sent_at) / 1000,
                 value=decode(one.value),
                 consumed=one.id in consumed,
-                rejected=one.error.message if one.error else None,
+                rejected=show(one.error).message if one.error else None,
             )
             for one in inbox.values()
             if one.kind == "signal"

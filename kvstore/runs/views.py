@@ -201,6 +201,8 @@ def to_json(value: Any, depth: int = 0) -> Any:
             return [to_json(one, depth + 1) for one in value]
         case dict():
             return {str(to_json(key, depth + 1)): to_json(one, depth + 1) for key, one in value.items()}
+        case Failure():
+            return {name: one for name, one in msgspec.structs.asdict(value).items() if name != "sealed"}
         case msgspec.Struct():
             return to_json(msgspec.structs.asdict(value), depth)
     return UNREADABLE

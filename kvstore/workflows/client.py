@@ -6,6 +6,7 @@ from collections.abc import Coroutine, Mapping, Sequence
 from functools import partial
 from typing import Any, overload
 
+from msgspec import UNSET, UnsetType
 from msgspec.structs import replace
 
 from kvstore.client import Client, Invalid, KVError, Put, SyncClient, SyncTransaction, Transaction, TxnDone
@@ -15,12 +16,13 @@ from kvstore.runs import control, envelope, fork, inputs, queries, schedule_cont
 from kvstore.runs.keys import RunKeys
 from kvstore.runs.limits import LIST_RUNS_MAX, LIST_SCHEDULES_MAX, SIGNAL_BYTES_MAX
 from kvstore.runs.options import StartOptions
-from kvstore.runs.records import Run, Status
+from kvstore.runs.records import Failure, Run, Status
 from kvstore.runs.schedules import Definition, Overlap, ScheduleKeys
 from kvstore.runs.transitions import create, new_run
 from kvstore.runs.views import RunDetail, RunInfo, RunPage, ScheduleDetail, ScheduleInfo, SchedulePage
-from kvstore.workflows import origins, repeats, tracing
+from kvstore.workflows import origins, repeats, sealed_errors, tracing
 from kvstore.workflows.client_types import typed_result, typed_schedule, typed_start, typed_start_in
+from kvstore.workflows.context import CURRENT
 from kvstore.workflows.definitions import Duration, Workflow
 from kvstore.workflows.errors import STOPPED_BY
 from kvstore.workflows.outcomes import Ending, wait, wait_published
@@ -33,11 +35,23 @@ TRAILING_SECONDS_MAX = 5.0  # a local clock that is further ahead of the store's
 
 
 class Workflows[C: Client | SyncClient](Recipe[C]):
-    """Await the methods with a Client, and call them with a SyncClient. An unknown run id raises RunNotFound."""
+    """Await the methods with a Client, and call them with a SyncClient. An unknown run id raises RunNotFound.
 
-    def __init__(self, kv: C, *, converter: Converter | None = None, codec: payload.Codec | None = None) -> None:
+    One that a step creates has its worker's `converter` and `codec` by default. Pass None to do without.
+    """
+
+    def __init__(
+        self,
+        kv: C,
+        *,
+        converter: Converter | UnsetType | None = UNSET,
+        codec: payload.Codec | UnsetType | None = UNSET,
+    ) -> None:
         super().__init__(kv)
-        self._payloads = payload.Payloads.of(converter, codec)
+        workers = context.payloads if (context := CURRENT.get()) else payload.PLAIN
+        self._payloads = payload.Payloads.of(
+            workers.converter if converter is UNSET else converter, workers.codec if codec is UNSET else codec
+        )
         if kv.read_mode != "linearizable":
             raise ValueError('workflows need a client with read_mode="linearizable"')
         self._started: dict[tuple[str, int | None], Workflow[..., Any]] = {}  # for the types of results
@@ -131,7 +145,7 @@ class Workflows[C: Client | SyncClient](Recipe[C]):
         self._unawaited.discard(id)
         run, found = await wait(kv, id, checked_timeout(timeout), self._local_ending(id), new=new)
         if run.status != "completed":
-            raise STOPPED_BY[run.status](id, run.error)
+            raise STOPPED_BY[run.status](id, run.error and self._show(run.error))
         found = envelope.join(found, run.result_notes)
         payloads = self._payloads.under(run.rules or len(run.result_notes))  # 0.3.0 may have dropped the rules
         if type is None and (workflow := self._definition(run)):
@@ -145,7 +159,7 @@ class Workflows[C: Client | SyncClient](Recipe[C]):
         If there is none yet, wait for it. Raises NotPublished if the run finishes first, RunPaused if it pauses, or
         TimeoutError after `timeout` seconds.
         """
-        data = await wait_published(kv, id, name, checked_timeout(timeout))
+        data = await wait_published(kv, id, name, checked_timeout(timeout), self._show)
         return self._payloads.decode(data, Any if type is None else type, f"the value {name!r} of run {id!r}")
 
     @overload
@@ -175,7 +189,7 @@ class Workflows[C: Client | SyncClient](Recipe[C]):
     @bridged
     async def describe(self, kv: Client, id: str) -> RunDetail:
         """Return the run's status, input, result, timeline and signals."""
-        return await queries.describe(kv, id, decode=self._payloads.show)
+        return await queries.describe(kv, id, decode=self._payloads.show, show=self._show)
 
     @bridged
     async def list(
@@ -188,7 +202,7 @@ class Workflows[C: Client | SyncClient](Recipe[C]):
         limit: int | None = None,
     ) -> builtins.list[RunInfo]:
         """Return the matching runs, newest first. A run must have all `tags`, which are indexed. It is no snapshot."""
-        return (await collect(kv, status, name, limit, tags=tags)).runs
+        return self._show_errors(await collect(kv, status, name, limit, tags=tags)).runs
 
     @bridged
     async def list_page(
@@ -202,7 +216,8 @@ class Workflows[C: Client | SyncClient](Recipe[C]):
         cursor: str | None = None,
     ) -> RunPage:
         """Return one page of `list`, which may be empty. Continue with its `cursor` until that is None."""
-        return await queries.list_runs(kv, status=status, name=name, tags=tags, limit=limit, cursor=cursor)
+        page = await queries.list_runs(kv, status=status, name=name, tags=tags, limit=limit, cursor=cursor)
+        return self._show_errors(page)
 
     @bridged
     async def signal(
@@ -402,6 +417,14 @@ class Workflows[C: Client | SyncClient](Recipe[C]):
         run = new_run(nonce if run_id is None else run_id, name, nonce=nonce, now=self._now(), version=version)
         run = replace(run, noted=True) if isinstance(workflow, str) else origins.noted_in(run, workflow.origin)
         return options.apply(run), arguments
+
+    def _show(self, failure: Failure) -> Failure:
+        return sealed_errors.shown(self._payloads, failure)
+
+    def _show_errors(self, page: RunPage) -> RunPage:
+        for run in page.runs:
+            run.error = run.error and self._show(run.error)
+        return page
 
     def _now(self) -> int:
         return int(self._kv.time() * 1000)

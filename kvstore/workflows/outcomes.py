@@ -13,7 +13,7 @@ from kvstore.client import Client, Compacted, InvalidResumeToken
 from kvstore.recipes.tasks import first
 from kvstore.runs import store
 from kvstore.runs.keys import RunKeys
-from kvstore.runs.records import FINISHED, Published, Run, decode
+from kvstore.runs.records import FINISHED, Failure, Published, Run, decode
 from kvstore.runs.transitions import Stored
 from kvstore.workflows.errors import NotPublished, RunPaused
 
@@ -43,14 +43,19 @@ async def wait(
     return await _within(timeout, partial(_read_ending, kv, run_id, None), follow, f"run {run_id!r} did not finish")
 
 
-async def wait_published(kv: Client, run_id: str, name: str, timeout: float | None) -> bytes:
+async def wait_published(
+    kv: Client, run_id: str, name: str, timeout: float | None, show: Callable[[Failure], Failure]
+) -> bytes:
     """The latest payload. Waits for the first one."""
 
     async def follow() -> Published:
         return await _read_published(kv, run_id, name, math.inf) or await _watch_published(kv, run_id, name)
 
     read = partial(_read_published, kv, run_id, name, None)
-    return (await _within(timeout, read, follow, f"run {run_id!r} did not publish {name!r}")).value
+    try:
+        return (await _within(timeout, read, follow, f"run {run_id!r} did not publish {name!r}")).value
+    except RunPaused as paused:
+        raise RunPaused(run_id, paused.error and show(paused.error)) from None
 
 
 async def _within[T](

@@ -10,13 +10,14 @@ Invariant: a waiter is `in_order` only after a sweep of the due keys, which bega
 import asyncio
 from collections.abc import Iterable
 from dataclasses import dataclass, field
+from functools import partial
 
 from kvstore.client import Client, Get, Item
 from kvstore.runs import gates, keys
 from kvstore.runs.keys import RunKeys
-from kvstore.runs.records import Failure, Run, Ticket, try_decode
+from kvstore.runs.records import Failure, Run, Ticket, try_decode, with_error
 from kvstore.runs.transitions import Stored, move, with_status
-from kvstore.workflows import logs
+from kvstore.workflows import logs, sealed_errors
 from kvstore.workflows.definitions import Catalog, served
 from kvstore.workflows.dispatching.recovery import delete_orphan
 from kvstore.workflows.flow import digest
@@ -114,7 +115,8 @@ class Arrivals:
         new, error = await self._at_gate(run)
         if run.ticket and new.ticket and new.ticket.gate == run.ticket.gate and error is None:
             return False
-        done = await self._kv.txn([stored.unchanged()], move(run, new), [Get(0, RunKeys(run.id).record)])
+        writes = move(run, with_error(new, partial(sealed_errors.sealed, self._payloads)))
+        done = await self._kv.txn([stored.unchanged()], writes, [Get(0, RunKeys(run.id).record)])
         if done.failed is not None:
             self._metrics.conflicts.inc()
             if done.results[0] is None:

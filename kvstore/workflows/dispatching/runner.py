@@ -17,7 +17,7 @@ from kvstore.runs import control, transitions
 from kvstore.runs.errors import UnreadableRecord
 from kvstore.runs.keys import RunKeys
 from kvstore.runs.records import Failure, Run
-from kvstore.workflows import logs, tracing
+from kvstore.workflows import logs, sealed_errors, tracing
 from kvstore.workflows.definitions import Catalog, served
 from kvstore.workflows.dispatching.arrivals import Arrivals
 from kvstore.workflows.dispatching.head import Due
@@ -196,9 +196,10 @@ class Runner:
             if isinstance(error, KVError) and not isinstance(error, Invalid | TooLarge):
                 await asyncio.sleep(RETRY_SECONDS_MAX)  # the next owner would probably be refused too
                 raise
-            tracing.fail(span, failure := Failure.of(error))
+            tracing.fail(span, sealed_errors.hidden(self._payloads, failure := Failure.of(error)))
+            plan = transitions.pause(run, now_ms(self._kv), sealed_errors.sealed(self._payloads, failure))
             try:
-                if (await self._kv.txn(*transitions.pause(run, now_ms(self._kv), failure))).failed is None:
+                if (await self._kv.txn(*plan)).failed is None:
                     outcome = Result.PAUSED
             finally:
                 logs.run_stopped(run, "paused" if outcome is Result.PAUSED else "abandoned", failure, error)

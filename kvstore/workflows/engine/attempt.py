@@ -16,9 +16,9 @@ from kvstore.recipes import no_room
 from kvstore.recipes.django_connections import RecycledConnections, refuse_quiet_rollback, repair_async_connections
 from kvstore.recipes.tasks import is_closing, is_ctrl_c, spawn
 from kvstore.runs.limits import TIME_MAX
-from kvstore.runs.records import Emitted, Entry, Failure, decode, encode
+from kvstore.runs.records import Emitted, Entry, Failure, decode
 from kvstore.runs.transitions import Transition
-from kvstore.workflows import hooks, logs, tracing
+from kvstore.workflows import hooks, logs, sealed_errors, tracing
 from kvstore.workflows.context import CURRENT, AttemptState, RunContext, digest
 from kvstore.workflows.definitions import Invocation
 from kvstore.workflows.engine import step_clients
@@ -242,7 +242,7 @@ class Attempt:
             raise self._cancellation(error) from error
         for put in withheld.writes():
             txn.put(put.key, put.value)
-        txn.put(keys.entry(entry.position), encode(entry))
+        txn.put(keys.entry(entry.position), journal.encode(entry))
         txn.put(keys.owner, journal.owner)
         return entry
 
@@ -392,7 +392,7 @@ class Attempt:
     def _failed(self, error: Exception) -> Entry:
         entry = self._after_failure(error)
         assert entry.error is not None
-        tracing.fail(self._span, entry.error)
+        tracing.fail(self._span, sealed_errors.hidden(self._journal.payloads, entry.error))
         logs.attempt_failed(self._journal.run, entry, error)
         return entry
 

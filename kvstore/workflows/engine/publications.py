@@ -9,7 +9,7 @@ from collections.abc import Callable, Mapping
 from kvstore.client import Put
 from kvstore.runs.keys import RunKeys
 from kvstore.runs.limits import PUBLISHED_MAX
-from kvstore.runs.records import Published, Run, encode
+from kvstore.runs.records import Diagnosis, Published, Run, encode
 from kvstore.runs.transitions import Transition
 from kvstore.workflows.engine.scheduler import CannotContinue
 from kvstore.workflows.errors import PayloadTooLarge
@@ -46,7 +46,7 @@ class Publications:
             if replayed and name in self.stamps and (after < order or self.stamps[name] >= self._stamp(after)):
                 continue
             if not self._admit(name):
-                raise CannotContinue(_TOO_MANY)
+                raise CannotContinue(Diagnosis(_TOO_MANY))
             self._offered.pop(name, None)
             plans.append(self._write(name, value, after))
         return plans

@@ -13,7 +13,7 @@ from contextlib import AbstractContextManager, contextmanager, nullcontext, supp
 from contextvars import Context, copy_context
 from typing import Any, NoReturn, cast
 
-from kvstore.runs.records import Entry
+from kvstore.runs.records import Diagnosis, Entry
 from kvstore.workflows.engine import cancellation
 from kvstore.workflows.engine.cancellation import CancellableTask, Observed, Shield
 from kvstore.workflows.engine.cleanup import Sites, call_sites
@@ -138,7 +138,9 @@ class Scheduler(asyncio.AbstractEventLoop):
                     context.run(callback, *args)
                 except (Exception, SystemExit) as error:
                     raise CannotContinue(f"workflow code raised {error!r} into its event loop") from error
-        raise CannotContinue("workflow code keeps running without waiting for a step, timer, signal or child")
+        raise CannotContinue(
+            Diagnosis("workflow code keeps running without waiting for a step, timer, signal or child")
+        )
 
     def refuse(self, problem: str, kind: type[WorkflowError] = CannotContinue) -> NoReturn:
         """Pause the run, even if the calling code catches the exception."""
@@ -146,7 +148,7 @@ class Scheduler(asyncio.AbstractEventLoop):
         raise Unloaded
 
     def exhaust(self, problem: str) -> NoReturn:
-        self.refuse(problem, Exhausted)
+        self.refuse(Diagnosis(problem), Exhausted)
 
     def unload(self) -> None:
         """Unwind all tasks. Python enters their `finally` blocks, but no `await` in them returns."""
@@ -179,7 +181,9 @@ class Scheduler(asyncio.AbstractEventLoop):
     def create_task(self, coro: Any, *, name: Any = None, context: Any = None, **_: Any) -> asyncio.Task[Any]:
         if self._created and _inside_as_completed():
             coro.close()
-            self.refuse("asyncio.as_completed starts coroutines in random order: wrap each in asyncio.create_task")
+            self.refuse(
+                Diagnosis("asyncio.as_completed starts coroutines in random order: wrap each in asyncio.create_task")
+            )
         base = PYTHONS[self.python] if self.frozen else CancellableTask
         kind = _TASK_CLASSES[base, getattr(coro, "__qualname__", "") == "wait_signal"]
         if self.frozen and isinstance(parent := asyncio.current_task(self), DeferringTask):
@@ -223,7 +227,7 @@ class Scheduler(asyncio.AbstractEventLoop):
         """Ignore reports of unfinished tasks and unread exceptions, which every suspension would cause."""
 
     def _refuse_io(self, *_: Any, **__: Any) -> NoReturn:
-        self.refuse("workflow code cannot use threads, sockets or processes: move that work into a step")
+        self.refuse(Diagnosis("workflow code cannot use threads, sockets or processes: move that work into a step"))
 
     run_in_executor = getaddrinfo = create_connection = create_unix_connection = sock_connect = _refuse_io  # type: ignore[assignment]
     subprocess_exec = subprocess_shell = _refuse_io

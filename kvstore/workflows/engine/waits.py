@@ -13,7 +13,7 @@ from typing import NamedTuple
 
 from msgspec.structs import replace
 
-from kvstore.runs.records import Entry, Failure, Message
+from kvstore.runs.records import Diagnosis, Entry, Failure, Message
 from kvstore.workflows.engine.journal import Journal
 from kvstore.workflows.engine.replay import WorkflowCall, label
 from kvstore.workflows.engine.scheduler import CannotContinue
@@ -132,7 +132,9 @@ class Waits:
                 entry = replace(entry, validated=received.validated)
         except Exception as error:
             if not isinstance(error, PayloadError) and journal.cancel is None:  # a cancelled run must compensate
-                raise CannotContinue(f"signal {call.name!r} cannot be read: {error}, and then retry the run") from error
+                problem = f"signal {call.name!r} cannot be read: {error}, and then retry the run"
+                quotes_no_value = isinstance(Failure.of(error).message, Diagnosis)
+                raise CannotContinue(Diagnosis(problem) if quotes_no_value else problem) from error
             self._misfits[repr(call.hint)].add(signal.id)
             if signal.error is None:
                 self._problems[signal] = replace(Failure.of(error), traceback="")
