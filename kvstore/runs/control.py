@@ -14,10 +14,20 @@ from kvstore.runs.gates import free_slot, move_ticket
 from kvstore.runs.generations import Seen
 from kvstore.runs.keys import RunKeys, escape_name, prefix_end
 from kvstore.runs.limits import PAYLOAD_BYTES_MAX, SIGNAL_BYTES_MAX, SIGNALS_MAX
-from kvstore.runs.records import FINISHED, Message, Run, decode, encode
+from kvstore.runs.records import FINISHED, Message, Refusal, Run, decode, encode
 from kvstore.runs.retry import plan_retry
 from kvstore.runs.store import Store, find, require
-from kvstore.runs.transitions import Stored, Transition, create, deliver, index_keys, move, stored_keys, with_status
+from kvstore.runs.transitions import (
+    Stored,
+    Transition,
+    create,
+    deliver,
+    index_keys,
+    move,
+    stored_keys,
+    wake,
+    with_status,
+)
 
 ATTEMPTS_MAX = 100
 UNSTARTED_RETENTION_MS = 7 * 86_400_000  # only workers know a workflow's own retention
@@ -91,10 +101,24 @@ async def signal(
                 f"A corrected value needs another id: {why.message}"
             )
         if done.failed == 2:
-            raise TooLarge(f"run {run_id!r} has reached the limit of {SIGNALS_MAX} signals")
+            if not await _note_refusal(store, stored, now):
+                continue
+            raise TooLarge(
+                f"run {run_id!r} has reached the limit of {SIGNALS_MAX} signals. "
+                "It accepts more only after its code has read them and called continue_as_new"
+            )
         if done.failed != 1:
             break
     return done.failed is None
+
+
+async def _note_refusal(store: Store, stored: Stored, now: int) -> bool:
+    """Tell the run that it misses signals, so that it pauses unless it makes room. False if the record has changed."""
+    run, key = stored.run, RunKeys(stored.run.id).refused
+    if (found := await store.get_record(key)) and decode(Refusal, found.value).concerns(run):
+        return True
+    note = Transition([], [Put(0, key, encode(Refusal(run.generation, run.retries, now)))])
+    return await _commit(store, note | wake(stored, now))
 
 
 async def cancel(store: Store, run_id: str, *, now: int, check: Check = lambda _: None, sender: str = "") -> bool:

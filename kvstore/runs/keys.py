@@ -9,6 +9,7 @@ workflows/PP/run/{ID}/leftovers     empty; keys of the previous generation remai
 workflows/PP/run/{ID}/owner         Owner, while the run is running
 workflows/PP/run/{ID}/published/N   Published, under the name N
 workflows/PP/run/{ID}/record        Run
+workflows/PP/run/{ID}/refused       Refusal
 workflows/PP/run/{ID}/result        payload
 workflows/PP/run/{ID}/seen          the last signals that earlier generations read
 workflows/PP/run/{ID}/signals       empty; its version counts signals
@@ -221,6 +222,10 @@ class RunKeys:
     @property
     def sent_signals(self) -> bytes:
         return self.inbox + b"signal/"
+
+    @property
+    def refused(self) -> bytes:
+        return self.prefix + b"refused"
 
     @property
     def seen(self) -> bytes:

@@ -28,6 +28,7 @@ class KeyedRunStore(RunStore):
 
     _session = b""
     _prefix = b""
+    _refused = b""
     _seq = 1
     _applied = False
     _dropped: SessionExpired | None = None  # the earlier attempt's result is gone, so it may have committed
@@ -41,7 +42,8 @@ class KeyedRunStore(RunStore):
         """
         if not session:
             return await perform()
-        self._session, self._prefix = session, RunKeys(run_id).prefix
+        keys = RunKeys(run_id)
+        self._session, self._prefix, self._refused = session, keys.prefix, keys.refused
         await self._recall()
         try:
             if not (self._applied and repeated):
@@ -73,7 +75,8 @@ class KeyedRunStore(RunStore):
         self, conditions: Iterable[Condition], then: Iterable[TxnOperation], otherwise: Iterable[TxnOperation], /
     ) -> TxnDone:
         conditions, then, otherwise = list(conditions), list(then), list(otherwise)
-        if not (self._session and conditions and then):
+        # The note that a run has refused a signal must not count as the signal.
+        if not (self._session and conditions and then) or first_key(then[0]) == self._refused:
             return await super().txn(conditions, then, otherwise)
         if not (self._applied or first_key(conditions[0]).startswith(self._prefix)):
             return await super().txn(conditions, then, otherwise)  # a large fork is first stored under its own id
