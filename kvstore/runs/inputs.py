@@ -107,10 +107,8 @@ class _Comparison:
         return all(old == new or self._same(old, new, typed=typed) for old, new in pairs)
 
     def _same(self, old: Any, new: Any, *, typed: bool) -> bool:
-        self._left -= 1
-        if self._left < 0:
-            raise OverflowError
         (old, old_note), (new, new_note) = _open(old), _open(new)
+        self._spend(sum(len(one) for one in (old, new) if isinstance(one, list | tuple | dict | str | bytes)))
         if old_note.whole != new_note.whole:  # validators may have made one from the other
             return True
         typed = typed or bool(old_note.classes or new_note.classes)
@@ -133,7 +131,16 @@ class _Comparison:
         return containers or any(_spell_one_value(old, new, kind) for kind in _SPELLED)
 
     def _within(self, part: Sequence[Any], whole: Sequence[Any]) -> bool:
-        return all(any(self._same(one, other, typed=True) for other in whole) for one in part)
+        members, wanted = set(map(repr, whole)), list(map(repr, part))
+        self._spend(sum(map(len, [*members, *wanted])))
+        others = (one for one, text in zip(part, wanted, strict=True) if text not in members)
+        return all(any(self._same(one, other, typed=True) for other in whole) for one in others)
+
+    def _spend(self, size: int) -> None:
+        """Raises OverflowError once the comparison has taken too long."""
+        self._left -= 1 + size // 200
+        if self._left < 0:
+            raise OverflowError
 
 
 def _spell_one_value(old: Any, new: Any, kind: type) -> bool:

@@ -173,6 +173,7 @@ async def test_a_start_by_name_conflicts_only_where_no_hint_could_explain_the_di
         (Decimal, Decimal("19.99"), 19.98),
         (datetime, NOON, "2030-01-01T12:00:00+01:00"),
         (list[int], [1, 2], [1, 2, 3]),
+        (list[int], [*range(500), 0], [*range(500), 999]),
         (Yes, Yes("me"), {"by": "you"}),
         (Customer, Customer(mail="a@b.c"), Customer(mail="x@b.c")),
     ):
