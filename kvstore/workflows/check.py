@@ -14,10 +14,11 @@ from typing import Any, Literal, NamedTuple, cast
 from kvstore.client import Client, Item
 from kvstore.runs import gates, queries, store, transitions
 from kvstore.runs.keys import RunKeys
-from kvstore.runs.records import FINISHED, Entry, Failure, Run, decode, try_decode
+from kvstore.runs.records import FINISHED, Entry, Failure, Run, decode, try_decode, with_error
 from kvstore.runs.rules import RULES
 from kvstore.runs.schedules import RECORDS, ScheduleKeys, StoredSchedule
 from kvstore.runs.views import RunInfo
+from kvstore.workflows import sealed_errors
 from kvstore.workflows.definitions import Catalog, Workflow, served
 from kvstore.workflows.dispatching.membership import Settings
 from kvstore.workflows.dispatching.schedules import scheduled_run
@@ -204,7 +205,8 @@ class _Checker:
             raise
 
     def _replay(self, workflow: Workflow[..., Any], run: Run, contents: store.Contents) -> Finding | None:
-        entries = contents.journal
+        opened = functools.partial(sealed_errors.shown, self._settings.payloads)
+        entries = {position: with_error(entry, opened) for position, entry in contents.journal.items()}
         payloads = self._settings.payloads.for_run(run, entries, _Listing)
         listing = cast(_Listing, payloads.checks)
         claimed = transitions.claimed(run, "", run.updated_at, workflow.version, workflow.code)

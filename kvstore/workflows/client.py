@@ -184,7 +184,7 @@ class Workflows[C: Client | SyncClient](Recipe[C]):
         decode = partial(self._payloads.decode, hint=Any if type is None else type, what=what)
         if (timeout := checked_timeout(timeout)) == 0:
             raise ValueError("the timeout must be above 0, or None")
-        return RunStream(self._kv, id, name, after, timeout, decode)
+        return RunStream(self._kv, id, name, after, timeout, decode, self._show)
 
     @bridged
     async def describe(self, kv: Client, id: str) -> RunDetail:

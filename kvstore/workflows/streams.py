@@ -9,6 +9,7 @@ from typing import Any, Self
 from kvstore.client import Client, Found, Page, Watch
 from kvstore.recipes.bridge import Resource
 from kvstore.runs.limits import STREAM_PAGE_MAX
+from kvstore.runs.records import Failure
 from kvstore.runs.streams import Change, Follower, Numbered
 from kvstore.runs.views import StreamEvent, event_of
 from kvstore.workflows.errors import STOPPED_BY, StreamReplaced
@@ -24,7 +25,14 @@ class RunStream[T](Resource[Any]):
     """
 
     def __init__(
-        self, kv: Any, run_id: str, name: str, after: int, timeout: float | None, decode: Callable[[bytes], T]
+        self,
+        kv: Any,
+        run_id: str,
+        name: str,
+        after: int,
+        timeout: float | None,
+        decode: Callable[[bytes], T],
+        show: Callable[[Failure], Failure] = lambda failure: failure,
     ) -> None:
         super().__init__(kv)
         self.position = after  # `after=` resumes here
@@ -32,6 +40,7 @@ class RunStream[T](Resource[Any]):
         self._subject = f"stream {name!r} of run {run_id!r}"
         self._timeout = timeout
         self._decode = decode
+        self._show = show
         self._unread: deque[Numbered] = deque()
         self._closed = False
 
@@ -95,7 +104,7 @@ class RunStream[T](Resource[Any]):
             self._follower.sieve.admit(self.position, event)
             return event_of(self.position, event, self._decode)
         if (run := self._follower.stopped) is not None and run.status != "completed" and not self._closed:
-            raise STOPPED_BY[run.status](run.id, run.error)
+            raise STOPPED_BY[run.status](run.id, run.error and self._show(run.error))
         raise end
 
     async def _fetch(self, kv: Client) -> None:

@@ -116,7 +116,10 @@ def _watch_schemas() -> Json:
 
 
 def _struct_schemas(*structs: type[msgspec.Struct]) -> Json:
-    return msgspec.json.schema_components(structs, ref_template=REFERENCE)[1]
+    schemas = msgspec.json.schema_components(structs, ref_template=REFERENCE)[1]
+    if "Failure" in schemas:
+        del schemas["Failure"]["properties"]["sealed"]  # only stored
+    return schemas
 
 
 def _workflow_schemas() -> Json:

@@ -19,7 +19,7 @@ from pathlib import Path
 from types import FrameType
 
 from kvstore.recipes.tasks import is_ctrl_c
-from kvstore.runs.records import Failure
+from kvstore.runs.records import Diagnosis, Failure
 from kvstore.workflows import logs
 from kvstore.workflows.engine.journal import Journal, Lost
 from kvstore.workflows.engine.scheduler import CannotContinue
@@ -64,7 +64,7 @@ class Suspect:
         if self.problem:
             self._watchdog.recover()
             if not self.step:
-                raise RunStuck(self.problem) from None
+                raise RunStuck(Diagnosis(self.problem)) from None
         if isinstance(error, KeyboardInterrupt) and not self.step and not is_ctrl_c(error):
             raise CannotContinue("workflow code raised KeyboardInterrupt") from error
 
