@@ -12,6 +12,8 @@ from contextlib import ExitStack, suppress
 from dataclasses import dataclass
 from functools import partial
 
+from msgspec.structs import replace
+
 from kvstore.client import Client, KVError, TxnDone, Unavailable
 from kvstore.recipes.mirror import Records, follow
 from kvstore.recipes.retrier import Retrier
@@ -21,7 +23,7 @@ from kvstore.runs.records import Limit, Run, WorkerInfo, encode, try_decode
 from kvstore.workflows import origins
 from kvstore.workflows.definitions import Catalog, served
 from kvstore.workflows.dispatching.counts import Counts
-from kvstore.workflows.dispatching.cron import Cron
+from kvstore.workflows.dispatching.cron import Cron, Switch
 from kvstore.workflows.dispatching.dispatcher import Dispatcher, takeover_delay
 from kvstore.workflows.dispatching.gatekeeper import Gatekeeper
 from kvstore.workflows.dispatching.head import Due, Head
@@ -100,6 +102,7 @@ class Membership:
             keys.reminder_prefix: Dispatcher(kv, retrier, "admit runs to a limit", gates.remind, reviews),
         }
         self._schedules = Schedules(kv, settings.catalog, settings.metrics, settings.payloads)
+        self._switch = Switch(kv, settings.catalog, retrier)
         self._ticks = Dispatcher(kv, retrier, "start a scheduled run", self._schedules.fire, TICKS_MAX)
         self._heads = [self._make_heads(partition) for partition in range(keys.PARTITIONS)]
         self._peers: dict[str, WorkerInfo] = {}
@@ -127,6 +130,7 @@ class Membership:
             self._tasks += [spawn(head.keep_filled(self._kv, self._retrier)) for head in heads.values()]
         for cron in self._settings.crons:
             self._start("start a scheduled run", partial(cron.run, self._kv, self._started_at // 1000))
+        self._tasks.append(spawn(self._switch.serve()))
         self._start("apply a time correction to schedules", self._schedules.follow_corrections)
 
     def start(self, run: Run, arguments: bytes) -> asyncio.Future[TxnDone] | None:
@@ -186,6 +190,7 @@ class Membership:
                 if workflow.flow is not None:
                     limits.setdefault(name, {})[version] = workflow.flow.limit
         info = WorkerInfo(names, self._started_at, self._settings.concurrency, limits, self._settings.origins, True)
+        info = replace(info, crons=[cron.name for cron in self._settings.crons])  # which tick during a drain too
         await self._kv.put(keys.worker_key(self.id), encode(info), lease=self._lease)
 
     async def _revoke(self) -> None:
@@ -223,6 +228,7 @@ class Membership:
             return True
         self._policies.peers_changed(self._peers)
         self._counts.peers_changed(self._peers)
+        self._switch.peers_changed()
         everyone = sorted(self._peers)
         for partition, heads in enumerate(self._heads):
             self._runner.recovery.request(partition)
