@@ -25,13 +25,14 @@ from kvstore.runs.transitions import (
     index_keys,
     move,
     stored_keys,
+    unchanged,
     wake,
     with_status,
 )
 
 ATTEMPTS_MAX = 100
 UNSTARTED_RETENTION_MS = 7 * 86_400_000  # only workers know a workflow's own retention
-BY_PARENT = "parent"  # such a request may be repeated, so it never counts as a second cancellation
+FORCED = "force"  # the id of a request to cancel that gives up the code, its steps and its children
 
 Check = Callable[[Run], None]  # raises to refuse the record on which a change would be conditional
 
@@ -121,15 +122,19 @@ async def _note_refusal(store: Store, stored: Stored, now: int) -> bool:
     return await _commit(store, note | wake(stored, now))
 
 
-async def cancel(store: Store, run_id: str, *, now: int, check: Check = lambda _: None, sender: str = "") -> bool:
-    """Request cancellation. Return False if the run has already finished. `sender` is BY_PARENT, or empty."""
+async def cancel(store: Store, run_id: str, *, now: int, check: Check = lambda _: None, force: bool = False) -> bool:
+    """Request cancellation. Return False if the run has already finished. Only `force` adds to an earlier request."""
+    key = RunKeys(run_id).cancel
     for _ in _attempts(run_id):
         stored = await require(store, run_id)
         check(run := stored.run)
         if run.status in FINISHED:
             return False
         if run.claims and not (run.ticket and run.ticket.state == "waiting" and run.ticket.fresh):
-            plan = deliver(stored, Message("cancel", now, sender, run.status))
+            if (earlier := await store.get_record(key)) and not force:
+                break
+            plan = deliver(stored, Message("cancel", now, FORCED if force else "", run.status))
+            plan.conditions.append(unchanged(key, earlier))
         else:  # nothing has executed, so nothing needs a worker to undo it
             cancelled = with_status(run, "cancelled", now, expires_at=now + UNSTARTED_RETENTION_MS)
             plan = Transition([stored.unchanged()], move(run, cancelled)) | await _cancel_in_parent(store, run, now)
@@ -197,15 +202,15 @@ async def _delete(store: Store, keys: RunKeys, stored: Stored, now: int) -> bool
 
 async def _delete_in_steps(store: Store, keys: RunKeys, record: bytes, last: list[TxnOperation]) -> None:
     """Stops if the record changes, which means that another deletion has taken over."""
-    unchanged = Compare(keys.record, "value", "==", record)
+    same = Compare(keys.record, "value", "==", record)
     cursor: bytes | None = keys.prefix
     while cursor is not None:
         page = await store.scan_page(start=cursor, end=prefix_end(keys.prefix), limit=500, reverse=False)
-        step = Transition([unchanged], [Delete(0, item.key) for item in page.items if item.key != keys.record])
+        step = Transition([same], [Delete(0, item.key) for item in page.items if item.key != keys.record])
         if not await _commit(store, step):
             return
         cursor = page.cursor
-    await _commit(store, Transition([unchanged], [*last, _delete_group(keys)]))
+    await _commit(store, Transition([same], [*last, _delete_group(keys)]))
 
 
 def _delete_group(keys: RunKeys) -> DeleteRange:

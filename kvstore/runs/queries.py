@@ -31,7 +31,7 @@ from kvstore.runs.records import (
     try_decode,
     with_error,
 )
-from kvstore.runs.rules import GUARD, INPUT
+from kvstore.runs.rules import GUARD, INPUT, RELEASE
 from kvstore.runs.store import Store, find_readable, require, scan
 from kvstore.runs.tags import checked_tags
 from kvstore.runs.transitions import index_keys
@@ -153,7 +153,7 @@ def _timeline(
             child=entry.ref if entry.kind == "child" else None,
         )
         for entry in sorted(journal, key=lambda entry: entry.start_stamp)
-        if entry.kind not in ("unwind", GUARD) and entry.position != INPUT
+        if entry.kind not in ("unwind", GUARD, RELEASE) and entry.position != INPUT
     ]
 
 

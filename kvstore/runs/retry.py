@@ -14,12 +14,14 @@ from kvstore.operations import Delete, Put, TxnOperation
 from kvstore.runs.errors import RolledBack, RunConflict
 from kvstore.runs.keys import RunKeys
 from kvstore.runs.records import FINISHED, Entry, Run, decode, encode
-from kvstore.runs.rules import GUARD
+from kvstore.runs.rules import DECISIONS
 from kvstore.runs.store import Store, find, scan
 from kvstore.runs.transitions import Stored, Transition, move, with_status
 
 DEPTH_MAX = 100
 BATCH_OPERATIONS = 500
+OWN_CODE = "code"  # the position of an error that came from no entry. A number after it is the last order before it
+ROLLBACK = "rollback"  # the position of an error that names a compensation which was not started
 _INTERRUPTIONS = ("cancel", "timeout", "unwind", "abandon")
 
 
@@ -38,7 +40,8 @@ class Branches:
         return entry.after < self._cut or bool(own)
 
     def keep(self, entry: Entry) -> None:
-        self._tasks[entry.order] = entry.position[: entry.position.rfind(".") + 1]
+        if not entry.asked:  # otherwise its branch went on to its cleanup
+            self._tasks[entry.order] = entry.position[: entry.position.rfind(".") + 1]
 
 
 async def plan_retry(store: Store, stored: Stored, now: int, *, force: bool, depth: int = 0) -> list[Transition]:
@@ -46,23 +49,28 @@ async def plan_retry(store: Store, stored: Stored, now: int, *, force: bool, dep
     run, keys = stored.run, RunKeys(stored.run.id)
     pending = with_status(run, "pending", now, due_at=now, retries=run.retries + 1, retried_at=now, crashes=0)
     resumed = run.status == "paused" and not run.waiting_for  # one that was paused at a gate returns there
-    last = Transition([], move(run, replace(pending, resumed=resumed)))
-    guard = Transition([stored.unchanged()], [])
-    if run.status == "paused" and not (run.error and run.error.position):  # only `on_error="pause"` sets a position
+    pending, guard = replace(pending, resumed=resumed), Transition([stored.unchanged()], [])
+    last = Transition([], move(run, pending))
+    if run.status == "paused" and not (run.error and run.error.position):  # its code did not end
         return [guard | last]
-    if depth:  # the parent's failure may have cancelled this child
-        last.then.append(Delete(0, keys.cancel))
     journal = [decode(Entry, item.value) async for item in scan(store, keys.journal)]
     journal.sort(key=lambda entry: entry.order or math.inf)
-    if compensations := [entry for entry in journal if entry.kind == "compensation"]:
-        if not (failed := [entry for entry in compensations if entry.status != "completed"]):
+    compensations = [entry for entry in journal if entry.kind == "compensation"]
+    rolling_back = compensations or (run.error is not None and run.error.position == ROLLBACK)
+    if rolling_back and force:
+        last = Transition([], move(run, replace(pending, uses_copies=True)))
+    if depth:  # the parent's failure may have cancelled this child
+        last.then.append(Delete(0, keys.cancel))
+    if rolling_back:
+        failed = [entry for entry in compensations if entry.status != "completed"]
+        if not failed and run.status != "paused":
             raise RolledBack(f"run {run.id!r} was rolled back by its compensations: start a new run instead")
         return _batches(guard, [Delete(0, keys.entry(entry.position)) for entry in failed], last)
     again, consequences = _rewind(run, journal)
     effects = _effects(consequences)
     if run.status == "paused":  # nothing was unwound, so the other waits keep their deadlines
         again = [entry for entry in again if entry.status != "waiting"]
-        if effects and not force and not _reraised(run, journal):
+        if effects and not force and _was_handled(run, journal):
             return [guard | last]  # the code handled the failed call, and the exception is its own
     if effects and not force:
         raise RunConflict(
@@ -73,11 +81,11 @@ async def plan_retry(store: Store, stored: Stored, now: int, *, force: bool, dep
     writes: list[TxnOperation] = []
     for index, entry in enumerate(again + consequences):
         writes.append(Delete(0, keys.entry(entry.position)))
-        if entry.kind == "child":
+        if entry.kind == "child" and entry.ref:
             steps, continues = await _plan_child(store, run, entry, now, force, depth, wanted=index < len(again))
             plans += [guard | step for step in steps]
             if continues:
-                waiting = replace(entry, status="waiting", order=0, finished_at=None, error=None)
+                waiting = replace(entry, status="waiting", order=0, finished_at=None, error=None, asked=False)
                 writes[-1] = Put(0, keys.entry(entry.position), encode(waiting))
     return plans + _batches(guard, writes, last)
 
@@ -88,22 +96,28 @@ def cleanup_of(run: Run, journal: list[Entry]) -> list[Entry]:
 
 
 def _effects(entries: list[Entry]) -> list[Entry]:
-    return [one for one in entries if one.kind == "child" or (one.kind, one.status) == ("step", "completed")]
+    return [
+        one for one in entries if (one.kind == "child" and one.ref) or (one.kind, one.status) == ("step", "completed")
+    ]
 
 
-def _reraised(run: Run, journal: list[Entry]) -> bool:
-    """Whether the run's error is the one that a call raised, rather than a later one."""
+def _was_handled(run: Run, journal: list[Entry]) -> bool:
+    """Whether the run's error followed that of a call, rather than being it."""
     assert run.error is not None
     origin = next((entry for entry in journal if entry.position == run.error.position), None)
-    return origin is not None and run.error.type in ("RunFailed", "RunCancelled", origin.error and origin.error.type)
+    reraised = ("RunFailed", "RunCancelled", origin and origin.error and origin.error.type)
+    return origin is not None and run.error.type not in reraised
 
 
 def _rewind(run: Run, journal: list[Entry]) -> tuple[list[Entry], list[Entry]]:
     """The calls to make again, starting with the failed one, and the calls that may have depended on the failure."""
     origin = "cancel" if run.status == "cancelled" else run.error.position if run.error else ""
-    delivered = [entry for entry in journal if entry.order]
+    delivered, kept = [entry for entry in journal if entry.order], 0
     if first := next((entry for entry in delivered if entry.position in (origin, "unwind")), None):
         cut, time = first.order, first.finished_at
+    elif (seen := origin.removeprefix(f"{OWN_CODE} ")) != origin:  # other outcomes arrived while a bug left the code
+        cut = int(seen)
+        kept, time = cut, next((entry.finished_at for entry in delivered if entry.order == cut), 0)
     else:  # the workflow's own code raised
         cut, time = (delivered[-1].order + 1, delivered[-1].finished_at) if delivered else (1, 0)
     handled = {entry.after for entry in journal}
@@ -111,7 +125,7 @@ def _rewind(run: Run, journal: list[Entry]) -> tuple[list[Entry], list[Entry]]:
     again: list[Entry] = []
     consequences: list[Entry] = []
     for entry in journal:
-        if entry.kind in ("patch", GUARD) or 0 < entry.order < cut:
+        if entry.kind in DECISIONS or 0 < entry.order < max(cut, kept + 1):
             continue
         if not branches.is_independent(entry):
             consequences.append(entry)
@@ -120,7 +134,7 @@ def _rewind(run: Run, journal: list[Entry]) -> tuple[list[Entry], list[Entry]]:
         elif not entry.order:
             if (entry.finished_at or math.inf) >= (time or 0):  # otherwise the code had given it up before
                 again.append(entry)
-        elif entry.status == "completed" or entry.order in handled:
+        elif entry.status == "completed" or (entry.order in handled and not entry.asked):
             branches.keep(entry)
         else:
             again.append(entry)

@@ -16,6 +16,7 @@ from kvstore.workflows.context import RunContext, current
 from kvstore.workflows.definitions import Step, Workflow, step, workflow
 from kvstore.workflows.errors import (
     CodecError,
+    DroppedCall,
     FailRun,
     NonDeterminism,
     NotPublished,
@@ -58,6 +59,7 @@ __all__ = [
     "Codec",
     "CodecError",
     "Converter",
+    "DroppedCall",
     "FailRun",
     "NonDeterminism",
     "NotPublished",

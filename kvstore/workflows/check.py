@@ -218,7 +218,7 @@ class _Checker:
                 workflow.gate(contents.input or b"", payloads.reading(noted=run.noted))
             except Exception as error:
                 return "pause", f"its limit_key fails: {type(error).__name__}: {Failure.of(error).message}"
-        replay.pauses_on_error = workflow.on_error == "pause"
+        replay.on_error = workflow.on_error
         # The watchdog writes only after a lease is lost, and this journal has none to lose.
         replay.watch = functools.partial(self._supervisor.watch, Journal(self._kv, run, lambda: False, payloads))
         try:
@@ -233,9 +233,9 @@ class _Checker:
 
 def _failure(replay: Replay, entries: dict[str, Entry]) -> Finding | None:
     assert replay.error is not None
-    if any(one.kind in _ENDINGS for one in entries.values()):
+    if replay.held is None and any(one.kind in _ENDINGS for one in entries.values()):
         return None
-    if replay.is_journalled(replay.error):
+    if replay.causes.is_journalled(replay.error):
         return None  # the call failed under the code that is deployed
     failure = Failure.of(replay.error)
     return "fail" if replay.held is None else "pause", f"{failure.type}: {failure.message}"

@@ -255,9 +255,13 @@ class Workflows[C: Client | SyncClient](Recipe[C]):
             raise type(error)(message, definite=False, detail=signal_id) from error
 
     @bridged
-    async def cancel(self, kv: Client, id: str) -> bool:
-        """Request cancellation, without waiting for it. Returns False if the run has already finished."""
-        return await control.cancel(kv, id, now=await _stamp(kv, id))
+    async def cancel(self, kv: Client, id: str, *, force: bool = False) -> bool:
+        """Request cancellation, without waiting for it. Returns False if the run has already finished.
+
+        The run awaits its steps and children, cleans up and compensates. Repeating the request changes nothing.
+        `force=True` gives up steps, children, shields and cleanup, and ends the run even if it cannot compensate.
+        """
+        return await control.cancel(kv, id, now=await _stamp(kv, id), force=force)
 
     @bridged
     async def retry(self, kv: Client, id: str, *, force: bool = False) -> None:
@@ -265,7 +269,8 @@ class Workflows[C: Client | SyncClient](Recipe[C]):
 
         Once compensation has begun, this repeats only the compensations that failed, or raises RunConflict if none did.
         It also raises RunConflict if steps ran in response to the failure, or if a child was rolled back or deleted.
-        `force=True` discards those results instead, so that those steps and children may run again.
+        `force=True` discards those results instead, so that those steps and children may run again. It also lets a
+        compensation whose arguments have changed run with those of its registration.
         """
         await control.retry(kv, id, now=await _stamp(kv, id), force=force)
 

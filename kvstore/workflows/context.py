@@ -22,6 +22,8 @@ Emitter = Callable[[str, bytes], Future[None] | None]  # the step must wait for 
 class AttemptState:
     """The part of a context that changes during an attempt. This base class has no worker, and stores nothing."""
 
+    dropped = ""  # a step or child that the attempt has called, and never awaited
+
     def __init__(self, details: Any = None, *, cancelled: bool = False) -> None:
         self._details = details
         self._cancelled = cancelled
@@ -83,7 +85,7 @@ class RunContext:
     def cancelled(self) -> bool:
         """In a step: whether it should stop. Once it has read True, its result or exception is discarded.
 
-        True after the run is cancelled, the run or the attempt times out, or the worker gives up the run.
+        True once the run or the code that awaits it is cancelled, times out or fails, or the worker gives up the run.
         """
         return self.progress.is_cancelled()
 

@@ -5,6 +5,7 @@ from kvstore.runs.records import Failure
 
 __all__ = [
     "CodecError",
+    "DroppedCall",
     "FailRun",
     "NonDeterminism",
     "NotPublished",
@@ -45,13 +46,17 @@ class StreamReplaced(WorkflowError):
 
 
 class FailRun(WorkflowError):
-    """Raise it to fail a run on purpose, even with `on_error="pause"`. A step that raises it is not retried."""
+    """Raise it to fail a run on purpose, since a bug pauses it. A step that raises it is not retried."""
 
 
 def is_deliberate(error: BaseException) -> bool:
     if isinstance(error, BaseExceptionGroup):
         return all(map(is_deliberate, error.exceptions))
     return isinstance(error, FailRun)
+
+
+class DroppedCall(WorkflowError):
+    """A step has called another without awaiting it, so that one never ran. It fails the step, without a retry."""
 
 
 class CodecError(WorkflowError):

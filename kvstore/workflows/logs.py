@@ -96,22 +96,9 @@ def signals_unseen(run: Run, names: Sequence[str]) -> None:
         log.warning(text, run.id, len(names), sorted(set(names))[:10], extra=fields(run.id, run.name))
 
 
-def step_awaited(run: Run, step: str, seconds: float) -> None:
-    text = (
-        "run %r has given up step %r, but cannot compensate or free its slot until that step returns, for %g s at most"
-    )
-    log.warning(text, run.id, step, seconds, extra=fields(run.id, run.name))
-
-
 def step_outlasts(run: Run, step: str, seconds: float) -> None:
     text = "run %r no longer waits for step %r, which it gave up %g s ago: later steps and runs may overlap it"
     log.warning(text, run.id, step, seconds, extra=fields(run.id, run.name))
-
-
-def steps_cut_short(run: Run, names: set[str]) -> None:
-    if names:
-        text = "run %r continued as new, which cancelled its unfinished steps %r: await their tasks first"
-        log.warning(text, run.id, sorted(names)[:10], extra=fields(run.id, run.name))
 
 
 def steps_not_repeated(run: Run, names: set[str]) -> None:

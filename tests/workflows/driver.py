@@ -104,12 +104,12 @@ class Driver:
         signal_id = str(next(self._ids))
         await control.signal(self.kv, run_id, name, payload.encode(value), signal_id=signal_id, now=self.now())
 
-    async def cancel(self, run_id):
-        await control.cancel(self.kv, run_id, now=self.now())
+    async def cancel(self, run_id, *, force=False):
+        await control.cancel(self.kv, run_id, now=self.now(), force=force)
         self.execution.notify()
 
-    async def retry(self, run_id):
-        await control.retry(self.kv, run_id, now=self.now())
+    async def retry(self, run_id, *, force=False):
+        await control.retry(self.kv, run_id, now=self.now(), force=force)
 
     async def execute(self, run_id, *workflows, timers=True, once=False):
         """Execute the run until it needs something from outside, and return its record."""

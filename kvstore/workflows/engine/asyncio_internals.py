@@ -4,6 +4,8 @@ tests/workflows/test_asyncio_internals.py checks each of them.
 """
 
 import asyncio
+from collections.abc import Callable
+from dataclasses import dataclass
 from typing import Any, cast
 
 Block = asyncio.Timeout | asyncio.TaskGroup
@@ -32,3 +34,26 @@ def has_ended(block: Block) -> bool:
 def ends_sleep(callback: object) -> bool:
     """Whether a timer belongs to `asyncio.sleep`, rather than to a time limit."""
     return callback is cast(Any, asyncio.futures)._set_result_unless_cancelled
+
+
+def awaited_by(task: asyncio.Task[Any]) -> object:
+    return cast(Any, task)._fut_waiter
+
+
+def gathered_in(future: object) -> list[asyncio.Future[Any]]:
+    """The futures for which this one waits, if it is that of `asyncio.gather`."""
+    return cast(Any, future)._children if isinstance(future, cast(Any, asyncio.tasks)._GatheringFuture) else []
+
+
+def keep_results(gathering: object, condition: Callable[[], bool]) -> None:
+    """A cancelled `gather` raises even if every future gives a result. Let it return them if the condition holds."""
+    if (private := cast(Any, gathering))._cancel_requested:
+        private._cancel_requested = _Unless(condition)
+
+
+@dataclass(frozen=True, slots=True)
+class _Unless:
+    condition: Callable[[], bool]
+
+    def __bool__(self) -> bool:
+        return not self.condition()

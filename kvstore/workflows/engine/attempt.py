@@ -27,12 +27,11 @@ from kvstore.workflows.engine.heartbeats import AttemptProgress
 from kvstore.workflows.engine.journal import Journal, Lost, is_outage, log
 from kvstore.workflows.engine.replay import WorkflowCall
 from kvstore.workflows.engine.variables import within
-from kvstore.workflows.errors import CodecError, FailRun, PayloadError
+from kvstore.workflows.errors import CodecError, DroppedCall, FailRun, PayloadError
 from kvstore.workflows.supervision.forks import Unforked
 from kvstore.workflows.supervision.supervisor import CLEANUP_SECONDS, Supervisor
 from kvstore.workflows.values import failures, marks
 
-BACKOFF_SECONDS_MAX = 3_600.0
 TRANSACTION_SECONDS = 30.0
 READ_SLACK_SECONDS = 1.0  # lets a blocked read report the outage before the function is interrupted
 HOOK_SECONDS = 60.0  # beyond the step's timeout, for a plain hook that has begun to commit
@@ -78,6 +77,7 @@ class Attempt:
         self._kept = last if last and last.status == "waiting" and last.value is not None else None  # see `_keep`
         self._key = digest(journal.run, call.position, call.name)
         self._progress = AttemptProgress(journal, call.position, self._key, stopping, call.future)
+        self._state = AttemptState() if self._step.transactional else self._progress
         self._variables = call.variables
         self._span: Any = None
         self._withheld: Withheld | None = None  # from the last call of a transactional step's function
@@ -193,7 +193,7 @@ class Attempt:
         except Exception as error:
             await self._progress.save()
             refusal = None if isinstance(error, self._step.no_retry) else no_room.refusal_in(self._journal.kv, error)
-            if isinstance(refusal, DiskFull) or self._step.retries:  # under a rate limit, it may repeat many times
+            if isinstance(refusal, DiskFull) or self._step.retries != 0:  # under a rate limit, it may repeat many times
                 self.refusal = refusal
             return None if self.refusal else self._failed(error)
 
@@ -266,7 +266,7 @@ class Attempt:
             self._entry.attempts,
             step=self._entry.name,
             threaded=self._step.threaded,
-            progress=AttemptState() if self._step.transactional else self._progress,
+            progress=self._state,
             _kv=lambda: step_clients.for_step(journal.kv),
             payloads=journal.payloads,
             publisher=self._publish,
@@ -285,6 +285,7 @@ class Attempt:
 
         start, punctual = self._supervisor.threads.start, bool(step.limit and step.limit.starts)
         previous, progress, timeout, task = CURRENT.get(), self._progress, None, asyncio.current_task()
+        self._state.dropped = ""  # a transaction may call the function again
         CURRENT.set(context := self._new_context())
         try:
             on_loop, on_thread = self._hook(context)
@@ -372,6 +373,9 @@ class Attempt:
         self._journal.check_lease()
         if self._awaited is None or self._progress.saw_cancellation:
             raise _Withdrawn
+        if dropped := self._state.dropped:
+            advice = "Await it in an async step, or call its `function` attribute in a plain one"
+            raise DroppedCall(f"step {self._step.name!r} calls {dropped}, but never awaits it. {advice}")
         if result is not None and not inspect.isawaitable(result):  # the hook may yet change it, so this is a trial
             self._step.signature.encode_result(result, self._journal.payloads)
 
@@ -398,8 +402,9 @@ class Attempt:
 
     def _after_failure(self, error: Exception) -> Entry:
         step, entry = self._step, replace(self._entry, error=Failure.of(error))
-        if entry.attempts > step.retries or isinstance(error, (PayloadError, FailRun, *step.no_retry)):
+        retries = step.retries if entry.kind == "step" else 0 if self._journal.forced else step.compensation_retries
+        exhausted = retries is not None and entry.attempts > retries
+        if exhausted or isinstance(error, (PayloadError, FailRun, DroppedCall, *step.no_retry)):
             return replace(entry, status="failed", value=self._journal.payloads.seal(failures.store(error)))
-        pause = min(step.backoff * 2 ** min(entry.attempts - 1, 64), max(step.backoff, BACKOFF_SECONDS_MAX))
-        pause *= self._journal.kv.random.uniform(1, 1.25)
-        return replace(entry, status="waiting", due_at=after(self._journal.now(), pause))
+        pause = step.backoff * 2 ** min(entry.attempts - 1, 64) * self._journal.kv.random.uniform(1, 1.25)
+        return replace(entry, status="waiting", due_at=after(self._journal.now(), min(pause, step.max_backoff)))

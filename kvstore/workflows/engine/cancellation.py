@@ -6,9 +6,12 @@ Invariant: a cancelled task makes no call, starts no task and does not return, e
            or a later exception, cleans up, or is shielded. A timeout's or a group's cancellation ends with its block.
 Invariant: a task that is seen to go on has caught its cancellation, unless something else in it has failed or expired,
            which may have replaced the exception. Only a caught cancellation is over.
+Invariant: if a step's or child's result overtakes a cancellation, the task gets the result. It is then owed the
+           cancellation, at its next call or wait that is not shielded or in a cleanup block that it has entered since.
 """
 
 import asyncio
+import functools
 import itertools
 import sys
 from collections.abc import Callable, Coroutine, Generator, Iterator
@@ -17,7 +20,9 @@ from dataclasses import dataclass
 from typing import Any, Literal, NoReturn, Protocol, cast
 from weakref import WeakKeyDictionary
 
+from kvstore.runs.records import Entry
 from kvstore.workflows.engine import asyncio_internals as internals
+from kvstore.workflows.engine.cleanup import Sites
 
 REPETITIONS_MAX = 100  # of one cancellation, to a task that keeps catching it
 _GROUP_CANCELS = "TaskGroup.cancel works inside a shield"  # a patch, because it did not in release 0.6.0
@@ -31,7 +36,15 @@ class Loop(Protocol):
 
     def before_cancellation(self) -> None: ...
 
-    def is_cleaning_up(self) -> bool: ...
+    def ask_to_stop(self, position: str) -> bool: ...
+
+    def after_cancellation(self) -> None: ...
+
+    def task_raised(self, error: BaseException) -> None: ...
+
+    def call_sites(self, *, inherit: bool = True) -> Sites: ...
+
+    def is_cleaning_up(self, sites: Sites, since: Sites = ()) -> bool: ...
 
     def patched(self, name: str) -> bool: ...
 
@@ -49,7 +62,9 @@ class _Request:
     block: internals.Block | None  # None if it lasts as long as the task
     made: int
     handled: BaseException | None  # what the task was handling before the request
-    state: Literal["deferred", "raised", "caught"]
+    state: Literal["deferred", "owed", "raised", "caught"]
+    sent: int  # when it was made, or last raised after being owed
+    since: Sites = ()  # where a result has overtaken it, if it is owed
 
     @property
     def scope(self) -> int:
@@ -69,10 +84,27 @@ class _Request:
         return error is not None and earlier is not error
 
 
+class CallFuture(asyncio.Future[Entry]):
+    """Invariant: a step or child that may have begun is only asked to stop. Its entry decides what the code gets."""
+
+    position = ""
+    overtaken = False  # it has been asked. A result then arrives in place of the cancellation
+
+    def cancel(self, msg: Any = None) -> bool:
+        if not self.done() and cast(Loop, self.get_loop()).ask_to_stop(self.position):
+            self.overtaken = True
+            return True
+        return super().cancel(msg)
+
+    def give_up(self) -> None:
+        super().cancel()
+
+
 class CancellableTask(asyncio.Task[Any]):
     """Its coroutine must be `Observed`, and its loop a `Loop`."""
 
     shields: tuple[Shield, ...] = ()  # that it is inside, the innermost last
+    last_sites: Sites = ()  # of its latest call or new task. While it is owed a cancellation, also of its latest wait
     _requests: tuple[_Request, ...] = ()  # one for each `cancel`, as asyncio counts them
     _withdrawn: _Request | None = None  # by `uncancel`, since the last call
     _handled: BaseException | None = None  # at the last call
@@ -83,6 +115,15 @@ class CancellableTask(asyncio.Task[Any]):
     @property
     def is_ending(self) -> bool:
         return any(request.block is None for request in self._standing())
+
+    @property
+    def overtaken(self) -> bool:
+        """It is owed a cancellation, and so is a task that gets its result."""
+        return bool(self._requests) and any(request.state == "owed" for request in self._standing())
+
+    def __await__(self) -> Any:
+        note_wait()
+        return super().__await__()
 
     def add_done_callback(self, callback: Any, /, **options: Any) -> None:
         self._group = note_entry(callback) or self._group
@@ -104,19 +145,22 @@ class CancellableTask(asyncio.Task[Any]):
         caller = sys._getframe(1)
         if self.shields and caller.f_code is asyncio.TaskGroup.cancel.__code__ and loop.patched(_GROUP_CANCELS):
             block = caller.f_locals["self"]
-        request = _Request(block, next(_moments), self._handled, "raised")
+        request = _Request(block, moment := next(_moments), self._handled, "raised", moment)
         self._troubled |= any(block or other.block for other in self._standing())
         self._requests += (request,)
         if request.has_ended or self._is_shielded_from(request):
             request.state = "deferred"
             return True
-        return super().cancel(msg)
+        cancelled = super().cancel(msg)
+        _keep_results(internals.awaited_by(self))
+        return cancelled
 
     def cancelling(self) -> int:
         return sum(not request.has_ended for request in self._requests)
 
     def uncancel(self) -> int:
         """A block that ends calls this, and takes the CancelledError for its own if the result is 0."""
+        cast(Loop, self.get_loop()).after_cancellation()
         ended = [request for request in self._requests if request.has_ended]
         self._requests = tuple(request for request in self._requests if request not in ended)
         if ended:
@@ -138,8 +182,25 @@ class CancellableTask(asyncio.Task[Any]):
             for request in self._requests:
                 if request.state == "raised":
                     self._enforce(request)
+            if self.overtaken and self.takes_owed(cast(Loop, self.get_loop()).call_sites()):
+                raise asyncio.CancelledError
         if not (self._requests and self._standing()):
             self._troubled, self._repetitions = False, 0
+
+    def owe(self, suspended: int) -> None:
+        """A result has arrived in place of the cancellations that were sent while the task was waiting."""
+        for request in self._requests:
+            if request.state == "raised" and request.sent > suspended:
+                request.state, request.since = "owed", self.last_sites
+
+    def takes_owed(self, sites: Sites) -> bool:
+        """Whether the call or wait at these sites must end with a cancellation that is owed."""
+        loop = cast(Loop, self.get_loop())
+        owed = (one for one in self._standing() if one.state == "owed" and not self._is_shielded_from(one))
+        due = [one for one in owed if not loop.is_cleaning_up(sites, one.since)]
+        for request in due:
+            request.state, request.handled, request.sent = "raised", self._handled, next(_moments)
+        return bool(due)
 
     def end_work(self) -> None:
         """The task is about to return. Raises CancelledError if it must not."""
@@ -171,7 +232,9 @@ class CancellableTask(asyncio.Task[Any]):
             self._troubled |= isinstance(self._handled, Exception)
         elif not self._troubled:
             request.state = "caught"
-        elif not self._is_shielded_from(request) and not (request.block is None and loop.is_cleaning_up()):
+        elif not self._is_shielded_from(request) and not (
+            request.block is None and loop.is_cleaning_up(loop.call_sites(inherit=False))
+        ):
             self._repetitions += 1
             if self._repetitions > REPETITIONS_MAX:
                 loop.exhaust("workflow code keeps catching Cancelled: raise it again instead")
@@ -197,11 +260,12 @@ class Observed(Coroutine[Any, Any, Any]):
     `send` where it can: the awaited future then raises its own exception.
     """
 
-    __slots__ = ("_awaited", "_work")
+    __slots__ = ("_awaited", "_suspended", "_work")
 
     def __init__(self, work: Coroutine[Any, Any, Any]) -> None:
         self._work = work
         self._awaited: Any = None
+        self._suspended = 0
 
     def __getattr__(self, name: str) -> Any:
         return getattr(self._work, name)  # for `Task.get_stack` and the like
@@ -210,6 +274,8 @@ class Observed(Coroutine[Any, Any, Any]):
         return self._work.__await__()
 
     def send(self, value: Any) -> Any:
+        if _was_overtaken(self._awaited) and (task := current()) is not None:
+            task.owe(self._suspended)
         return self._resume(self._work.send, value)
 
     def throw(self, error: Any, *_: Any) -> Any:
@@ -228,7 +294,11 @@ class Observed(Coroutine[Any, Any, Any]):
     def _resume(self, method: Callable[[Any], Any], argument: Any) -> Any:
         try:
             self._awaited = None
-            self._awaited = method(argument)
+            self._awaited, self._suspended = method(argument), next(_moments)
+            # A wait for a lock, a queue or another task makes no call, and would never see the cancellation.
+            waits = self._awaited is not None and not isinstance(self._awaited, CallFuture)
+            if waits and (task := current()) and task.overtaken and task.takes_owed(task.last_sites):
+                asyncio.Task.cancel(task)
             return self._awaited
         except BaseException as error:
             if (task := current()) is not None:
@@ -236,9 +306,35 @@ class Observed(Coroutine[Any, Any, Any]):
                     task.end_work()
                 elif not isinstance(error, asyncio.CancelledError):
                     task._trouble_group()
+                    cast(Loop, task.get_loop()).task_raised(error)
             raise
         finally:
             argument = task = None  # an exception would form a cycle with this frame
+
+
+def _was_overtaken(future: Any) -> bool:
+    """Whether a future has ended with an outcome that took the place of a cancellation."""
+    if isinstance(future, CallFuture | CancellableTask):
+        return future.overtaken and not future.cancelled()
+    return _has_results(future)
+
+
+def _has_results(gathering: object) -> bool:
+    futures = internals.gathered_in(gathering)
+    return any(map(_was_overtaken, futures)) and all(one.done() and not one.cancelled() for one in futures)
+
+
+def _keep_results(future: object) -> None:
+    if futures := internals.gathered_in(future):
+        internals.keep_results(future, functools.partial(_has_results, future))
+        for one in futures:
+            _keep_results(one)
+
+
+def note_wait() -> None:
+    """Call this when the current task may be about to wait without making a call."""
+    if (task := current()) is not None and task.overtaken:
+        task.last_sites = cast(Loop, task.get_loop()).call_sites()
 
 
 def current() -> CancellableTask | None:

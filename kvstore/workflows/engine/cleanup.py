@@ -7,15 +7,18 @@ Invariant: whatever this decides is journalled, so a replay never depends on the
 """
 
 import ast
+import asyncio
 import functools
 import inspect
 import linecache
+from collections import Counter
 from types import CodeType
 
 Sites = tuple[tuple[CodeType, int], ...]
 """The functions and lines that led to a call, innermost first."""
 
 SITES_MAX = 64  # tasks that start tasks could otherwise extend them without end
+_GROUP_EXIT = asyncio.TaskGroup.__aexit__.__code__  # it waits for the group's work, and cleans nothing up
 
 
 def call_sites(outermost: CodeType, inherited: Sites) -> Sites:
@@ -26,12 +29,20 @@ def call_sites(outermost: CodeType, inherited: Sites) -> Sites:
     return (*sites, *inherited)[:SITES_MAX]
 
 
-def is_cleanup(sites: Sites) -> bool:
-    return any(
-        code.co_name == "__aexit__"
-        or any(line in block and code.co_firstlineno < block.start for block in _blocks(code.co_filename))
+def is_cleanup(sites: Sites, since: Sites = ()) -> bool:
+    """Whether the sites are inside a cleanup block that those of `since` were not."""
+    return bool(_entered(sites) - _entered(since))
+
+
+def _entered(sites: Sites) -> Counter[tuple[CodeType, int]]:
+    entered = Counter((code, 0) for code, _ in sites if code.co_name == "__aexit__" and code is not _GROUP_EXIT)
+    entered.update(
+        (code, block.start)
         for code, line in sites
+        for block in _blocks(code.co_filename)
+        if line in block and code.co_firstlineno < block.start
     )
+    return entered
 
 
 @functools.lru_cache(maxsize=256)

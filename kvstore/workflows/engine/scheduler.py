@@ -176,6 +176,7 @@ class Scheduler(asyncio.AbstractEventLoop):
     def create_future(self) -> asyncio.Future[Any]:
         if self.frozen and isinstance(task := asyncio.current_task(self), DeferringTask):
             task.before_new_work()
+        cancellation.note_wait()
         return asyncio.Future(loop=self)
 
     def create_task(self, coro: Any, *, name: Any = None, context: Any = None, **_: Any) -> asyncio.Task[Any]:
@@ -194,6 +195,8 @@ class Scheduler(asyncio.AbstractEventLoop):
         context = copy_context() if context is None else context
         task: _Task = kind(coro, self._created, loop=self, name=name, context=context)
         task.sites, task.created_in = self.call_sites(), self.shields()
+        if (creator := cancellation.current()) is not None:
+            creator.last_sites = task.sites
         if self._unloaded:
             coro.close()
         else:

@@ -94,6 +94,8 @@ class Waits:
         entry = journal.entries[call.position]
         if call.kind == "child" and (message := journal.children.get(call.position)):
             return End(message.sent_at, replace(entry, status=message.name, value=message.value, error=message.error))
+        if call.kind == "compensation" and journal.forced:  # its last attempt need not wait
+            return End(now, entry)
         signal = self._oldest_signal(call) if call.kind == "signal" else None
         # A wait with a timeout of 0 takes whatever is there, whichever clock dated it.
         if signal and (entry.due_at in (None, entry.started_at) or min(signal.sent_at, now) <= (entry.due_at or 0)):

@@ -1,0 +1,81 @@
+"""Traces an exception of workflow code to its cause, which decides whether it fails the run or is a bug."""
+
+from collections.abc import Iterator
+
+from msgspec.structs import replace
+
+from kvstore.runs.records import Failure
+from kvstore.runs.retry import OWN_CODE
+from kvstore.workflows.errors import FailRun
+
+
+class Causes:
+    """It keeps each exception, since it knows them by their ids."""
+
+    def __init__(self) -> None:
+        self._outcomes: dict[int, tuple[BaseException, Failure]] = {}  # of calls, by their ids and their members'
+        self._raised: dict[int, tuple[BaseException, int]] = {}  # the order of the last outcome before each
+
+    def clear(self) -> None:
+        self._outcomes.clear()
+        self._raised.clear()
+
+    def add_outcome(self, error: BaseException, failure: Failure) -> None:
+        self._outcomes |= {id(part): (error, failure) for part in _with_members(error)}
+
+    def add_raised(self, error: BaseException | None, order: int) -> None:
+        if error is not None:
+            self._raised.setdefault(id(error), (error, order))
+
+    def is_journalled(self, error: BaseException) -> bool:
+        """Whether the exception is the outcome of a call, rather than one that the code raised."""
+        if isinstance(error, BaseExceptionGroup) and all(map(self.is_journalled, error.exceptions)):
+            return True
+        return id(error) in self._outcomes
+
+    def bugs_in(self, error: BaseException) -> list[BaseException]:
+        """The exception, or its members, unless they are or were raised `from` a call's error, a timeout or FailRun.
+
+        `__context__` does not count: a typo in an `except` block has one too.
+        """
+        if any(isinstance(one, FailRun | TimeoutError) or id(one) in self._outcomes for one in _chain(error)):
+            return []
+        if isinstance(group := next(filter(_is_group, _chain(error)), None), BaseExceptionGroup):
+            return [bug for member in group.exceptions for bug in self.bugs_in(member)]
+        return [error]
+
+    def failure(self, error: BaseException) -> Failure:
+        """Its position is that of the call to which it can be traced, if any."""
+        # `except*` raises a new group of the members that remain.
+        for cause in (error, error.__cause__, error.__context__, *_with_members(error)):
+            if id(cause) in self._outcomes:
+                known, failure = self._outcomes[id(cause)]
+                return failure if known is error else Failure.of(error, failure.position)
+        return Failure.of(error)
+
+    def held(self, error: BaseException, order: int) -> Failure:
+        """The error of a run that pauses. Its position tells `retry` which entries followed from it."""
+        if not (bugs := self.bugs_in(error)):
+            failure = self.failure(error)
+            return replace(failure, position=failure.position or OWN_CODE)
+        raised = min(self._raised.get(id(one), (one, order))[1] for bug in bugs for one in _chain(bug))
+        return Failure.of(error, OWN_CODE if raised == order else f"{OWN_CODE} {raised}")
+
+
+def _is_group(error: BaseException) -> bool:
+    return isinstance(error, BaseExceptionGroup)
+
+
+def _chain(error: BaseException | None) -> Iterator[BaseException]:
+    seen = set()
+    while error is not None and id(error) not in seen:
+        seen.add(id(error))
+        yield error
+        error = error.__cause__
+
+
+def _with_members(error: BaseException) -> list[BaseException]:
+    parts = [error]
+    for part in parts:
+        parts += part.exceptions if isinstance(part, BaseExceptionGroup) else ()
+    return parts
