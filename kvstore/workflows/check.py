@@ -23,6 +23,7 @@ from kvstore.workflows.definitions import Catalog, Workflow, served
 from kvstore.workflows.dispatching.membership import Settings
 from kvstore.workflows.dispatching.schedules import scheduled_run
 from kvstore.workflows.engine.journal import Journal
+from kvstore.workflows.engine.rehearsal import Rehearsal
 from kvstore.workflows.engine.replay import ABANDON, Replay
 from kvstore.workflows.errors import PayloadError, UnreadableRecord, WorkflowError
 from kvstore.workflows.metrics import WorkerMetrics
@@ -82,12 +83,6 @@ class _Listing(Checks):
     @functools.cached_property
     def _calls(self) -> dict[tuple[str, int], Entry]:
         return {(one.name, one.arguments): one for one in self.entries.values() if one.arguments}
-
-
-class _Rehearsal(Replay):
-    @property
-    def replaying(self) -> bool:
-        return True
 
 
 async def check_runs(kv: Client, settings: Settings, on_problem: Callable[[RunProblem], object] | None) -> CheckReport:
@@ -210,7 +205,7 @@ class _Checker:
         payloads = self._settings.payloads.for_run(run, entries, _Listing)
         listing = cast(_Listing, payloads.checks)
         claimed = transitions.claimed(run, "", run.updated_at, workflow.version, workflow.code)
-        replay = _Rehearsal(claimed, entries, payloads)  # type: ignore[abstract]  # a loop without I/O
+        replay = Rehearsal(claimed, entries, payloads)  # type: ignore[abstract]  # a loop without I/O
         if replay.rules > RULES:
             return "pause", "the run needs a newer release"
         if gates.needs_gate(run):

@@ -49,11 +49,14 @@ class Later:
         return self.start().__await__()
 
 
-async def random_code(shapes, seed, depth=4):
-    """It handles all of its own errors. Only STUBBORN code catches a cancellation or waits forever."""
+async def random_code(shapes, seed, depth=4, hurry=1):
+    """It handles all of its own errors. Only STUBBORN code catches a cancellation or waits forever.
+
+    With a `hurry` of 10, timeouts often expire during steps.
+    """
     rng = random.Random(seed)
-    first, second = (functools.partial(random_code, shapes, rng.random(), depth - 1) for _ in range(2))
-    seconds = rng.randrange(100, 10_000)
+    first, second = (functools.partial(random_code, shapes, rng.random(), depth - 1, hurry) for _ in range(2))
+    seconds = rng.randrange(100, 10_000) / hurry
 
     async def then_fail(code):
         try:
@@ -150,10 +153,11 @@ class Result(NamedTuple):
         return [entry.name or entry.kind for entry in self.journal.values() if entry.order]
 
 
-def drive(code, *, cancel_after=None, journal=(), frozen=False):
+def drive(code, *, cancel_after=None, journal=(), frozen=False, awaits=True):
     """Replay the journal, then end each call in the order of time. Call it through `outside_task`.
 
-    The cancellation comes after that many outcomes, unless the code has come to its last `finally` by then.
+    The cancellation comes after that many outcomes, unless the code has come to its last `finally` by then. Without
+    `awaits`, the entries are those of release 0.6, which gave cancelled steps up.
     """
     entries, due = dict(journal), {}
     replay = Replay(new_run("run", "order", nonce="n", now=0), dict(entries))
@@ -178,6 +182,10 @@ def drive(code, *, cancel_after=None, journal=(), frozen=False):
                 call = min(calls, key=lambda call: due[call.position])
                 now, position, kind, name = max(now, due[call.position]), call.position, call.kind, call.name
             outcome = _FAILED if name == "bad" else {"status": "completed", "value": payload.encode(None)}
+            if awaits and not frozen and hasattr(replay, "asked"):  # older releases import this module too
+                asked = replay.pending.get(position) in replay.asked
+                stopped = {"status": "cancelled"} if asked and replay.order % 3 == 0 else outcome
+                outcome = stopped | {"awaits": True, "asked": asked}
             entry = Entry(
                 position, kind, name, started_at=0, finished_at=now, order=replay.order + 1, rules=1, **outcome
             )
@@ -195,15 +203,19 @@ def _journal_decisions(replay, entries):
         from kvstore.runs.rules import GUARD, cancellation_guard
 
         entries[GUARD] = cancellation_guard()
+    if getattr(replay, "has_awaited", False):
+        from kvstore.runs.rules import RELEASE, guard
+
+        entries[RELEASE] = guard("test")
     while replay.decided:
         name, value = replay.decided.popleft()
         position = f"patch:{name}"
         entries[position] = Entry(position, "patch", name, "completed", 0, 0, value=payload.encode(value), rules=1)
 
 
-def cancellations(shapes, seed, **options):
+def cancellations(shapes, seed, hurry=1, **options):
     """The code, and its results without a cancellation and with one at up to four points."""
-    code = functools.partial(random_code, shapes, seed)
+    code = functools.partial(random_code, shapes, seed, hurry=hurry)
     plain = drive(code, **options)
     points = range(plain.names.index("unlock")) if "unlock" in plain.names else range(1)
     chosen = sorted({0, *random.Random(seed).sample(points, min(3, len(points)))})

@@ -22,7 +22,7 @@ BATCHES = pytest.mark.parametrize("seeds", [SEEDS[at : at + 20] for at in range(
 @outside_task
 def test_a_run_ends_as_cancelled_exactly_if_it_was_and_replays_alike(shapes, seeds):
     for seed in seeds:
-        code, results = cancellations(shapes, seed)
+        code, results = cancellations(shapes, seed, hurry=10 if seed % 2 else 1)
         for result in results:
             ending = [name for name in result.names if name in ("unlock", "ship", "refund")]
             if "cancel" in result.names:
@@ -62,17 +62,27 @@ def test_a_journal_without_a_guard_keeps_the_frozen_rules(seeds):
                 assert (replayed.status, replayed.names) == (result.status, result.names), seed
 
 
+@BATCHES
+@outside_task
+def test_a_journal_that_gave_steps_up_replays_alike(seeds):
+    for seed in seeds:
+        code, results = cancellations(programs.SHIELDED, seed, hurry=10, awaits=False)
+        for result in results:
+            assert drive(code, journal=result.journal) == result, seed
+
+
 @outside_task
 def test_every_python_writes_the_same_journals():
     """If a change of the programs or the driver alters the digest, it must alter it alike on all versions."""
-    results = [result for seed in range(30) for result in cancellations([*programs.PORTABLE, "shield"], seed)[1]]
+    shapes = [*programs.PORTABLE, "shield"]
+    results = [result for seed in range(30) for result in cancellations(shapes, seed, awaits=False)[1]]
     positions = repr([list(result.journal) for result in results])
     assert hashlib.sha256(positions.encode()).hexdigest()[:16] == "90e7565c9fe76203"
 
 
 @pytest.mark.parametrize("seed", SEEDS[: len(SEEDS) // 5])
 @driven
-async def test_two_cancellations_end_any_run_and_it_compensates(driver, seed):
+async def test_a_forced_cancellation_ends_any_run_and_it_compensates(driver, seed):
     @workflow
     async def stubborn():
         async def code():
@@ -88,8 +98,7 @@ async def test_two_cancellations_end_any_run_and_it_compensates(driver, seed):
     await driver.cancel(run_id)
     while "cancel" not in await driver.journal(run_id):
         await driver.execute(run_id, stubborn, once=True)
-    driver.skipped += 1
-    await driver.cancel(run_id)
+    await driver.cancel(run_id, force=True)
     assert (await driver.execute(run_id, stubborn)).status == "cancelled"
     assert programs.done[-1] == "refund"
     assert "ship" not in programs.done

@@ -53,13 +53,20 @@ class Causes:
                 return failure if known is error else Failure.of(error, failure.position)
         return Failure.of(error)
 
-    def held(self, error: BaseException, order: int) -> Failure:
-        """The error of a run that pauses. Its position tells `retry` which entries followed from it."""
-        if not (bugs := self.bugs_in(error)):
-            failure = self.failure(error)
+    def held(self, error: BaseException, order: int, *, traced: bool) -> Failure:
+        """The error of a run that pauses. Its position tells `retry` which entries followed from it.
+
+        With `traced`, an exception of a handler counts as that of the call, which a retry then repeats.
+        """
+        failure, bugs = self.failure(error), self.bugs_in(error)
+        if not bugs or (traced and failure.position):
             return replace(failure, position=failure.position or OWN_CODE)
-        raised = min(self._raised.get(id(one), (one, order))[1] for bug in bugs for one in _chain(bug))
+        raised = self.first_raised(bugs, order)
         return Failure.of(error, OWN_CODE if raised == order else f"{OWN_CODE} {raised}")
+
+    def first_raised(self, bugs: list[BaseException], order: int) -> int:
+        """The order of the last outcome before the first of them. `order` is the present one."""
+        return min(self._raised.get(id(one), (one, order))[1] for bug in bugs for one in _chain(bug))
 
 
 def _is_group(error: BaseException) -> bool:

@@ -1,0 +1,32 @@
+"""Replays of a run that have no effect."""
+
+from collections.abc import Awaitable, Callable
+from contextlib import suppress
+
+from kvstore.runs.records import Entry, Failure
+from kvstore.workflows.engine.replay import Replay
+from kvstore.workflows.errors import WorkflowError
+
+
+class Rehearsal(Replay):
+    @property
+    def replaying(self) -> bool:
+        return True
+
+
+def foresee_pause(replay: Replay, entries: dict[str, Entry], body: Callable[[], Awaitable[bytes]]) -> Failure | None:
+    """The error for which the run would pause as soon as the calls that it has asked to stop had stopped.
+
+    A TaskGroup cancels its other tasks before it raises a bug. Their children would roll back, for good.
+    """
+    rehearsal = Rehearsal(replay.run, dict(entries), replay.payloads)  # type: ignore[abstract]  # a loop without I/O
+    rehearsal.on_error, rehearsal.watch = replay.on_error, replay.watch
+    try:
+        with suppress(WorkflowError):
+            rehearsal.start(body)
+            while call := next(iter(rehearsal.asked), None):
+                order = rehearsal.order + 1
+                rehearsal.deliver(Entry(call.position, call.kind, call.name, "cancelled", 0, order=order, awaits=True))
+        return rehearsal.held
+    finally:
+        rehearsal.discard()
