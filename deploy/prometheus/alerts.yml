@@ -300,7 +300,7 @@ groups:
   # These need a scrape job for `kvstore worker --metrics-listen`, under any name but `kvstore`.
   - name: kvstore-workers
     rules:
-      # The second term sees events from before a new worker's first scrape.
+      # The second term sees events from before a new worker's first scrape. The third lasts while runs stay paused.
       - alert: KvstoreRunsPaused
         expr: >-
           sum by (job, workflow) (
@@ -308,11 +308,12 @@ groups:
             or (kvstore_worker_executions_total{outcome="paused"} > 0
               unless last_over_time(kvstore_worker_executions_total{outcome="paused"}[1h] offset 15m))
           )
+          or max by (job, workflow) (max_over_time(kvstore_worker_paused_runs[5m])) > 0
         for: 0s
         labels: {severity: page}
         annotations:
           summary: "Runs of {{ $labels.workflow }} were paused"
-          description: "They do not continue until they are retried. The alert ends after 15 minutes even if they are still paused."
+          description: "Their code has a bug, or their rollback is incomplete. They do not continue until they are retried."
           runbook: docs/runbooks/failing-runs.md
 
       - alert: KvstoreRunsFailing

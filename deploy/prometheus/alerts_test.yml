@@ -479,6 +479,20 @@ tests:
         eval_time: 40m
         exp_samples: []
 
+  - name: a run that stays paused keeps the alert, even while its count moves to another worker
+    interval: 1m
+    input_series:
+      - {series: 'kvstore_worker_paused_runs{job="workers",instance="w1",workflow="a"}', values: "1x30 stale"}
+      - {series: 'kvstore_worker_paused_runs{job="workers",instance="w2",workflow="a"}', values: "_x33 1x10 0x20"}
+    promql_expr_test:
+      - expr: count by (workflow) (ALERTS{alertname=~"KvstoreRunsPaused",alertstate="firing"})
+        eval_time: 32m
+        exp_samples:
+          - {labels: '{workflow="a"}', value: 1}
+      - expr: count by (workflow) (ALERTS{alertname=~"KvstoreRunsPaused",alertstate="firing"})
+        eval_time: 55m
+        exp_samples: []
+
   - name: a workflow fails often, not now and then
     interval: 1m
     input_series:
