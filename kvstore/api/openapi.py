@@ -270,7 +270,16 @@ def _workflow_parameters() -> Json:
         ),
         "scheduleLimit": _query("limit", {**_POSITIVE, "maximum": LIST_SCHEDULES_MAX}, "Maximum schedules per page."),
         "runForce": _query("force", {"type": "boolean"}, "Also delete an unfinished run, without compensation."),
-        "retryForce": _query("force", {"type": "boolean"}, "Retry even if cleanup steps ran after the failure."),
+        "retryForce": _query(
+            "force",
+            {"type": "boolean"},
+            "Retry even if cleanup steps ran after the failure, or if a compensation's arguments have changed.",
+        ),
+        "cancelForce": _query(
+            "force",
+            {"type": "boolean"},
+            "Give up steps in progress, children, shields and cleanup, and end the run even if it cannot be undone.",
+        ),
         "runTrace": {
             "name": "traceparent",
             "in": "header",

@@ -3,6 +3,7 @@
 The tests share one browser and one real node, and compare what that node has stored.
 """
 
+import asyncio
 import json
 import os
 import random
@@ -18,7 +19,7 @@ from msgspec import msgpack
 from kvstore.meta.policy import Credential, Grant
 from kvstore.testing import LocalCluster
 from kvstore.transport.certificates import make_ca, make_client, make_node
-from kvstore.workflows import Workflows
+from kvstore.workflows import Worker, Workflows, step, workflow
 from tests.api.browsers import MARKS, PATIENCE_MS, POLL_PATIENCE_MS, Looker, found, log_in, playwright, says
 from tests.api.browsers import browser as browser
 from tests.service.secured import CREDENTIALS, Secured, credential, secured, token
@@ -343,6 +344,36 @@ async def test_a_grant_on_runs_gives_their_buttons_and_a_double_click_is_one(sta
     run = await runs.describe("r1")
     assert (sorted(one.name for one in run.signals), run.status) == (["again", "go"], "pending")
     assert (await runs.describe_schedule("nightly")).paused
+
+
+async def test_a_cancelled_run_names_its_step_and_force_says_what_it_gives_up(staging, visit):
+    @step
+    async def transfer() -> None:
+        begun.set()
+        await asyncio.Event().wait()
+
+    @workflow
+    async def endless() -> None:
+        await transfer()
+
+    begun = asyncio.Event()
+    async with Worker(staging, [endless]) as worker:
+        await worker.runs.start(endless, id="stuck")
+        await begun.wait()
+        page = await visit("workflows", "ops", run="stuck")
+        await says(page, "#run-facts", "running")
+        assert await page.is_hidden("#run-force")
+        await page.click("#run-cancel")
+        await page.click("#confirm-yes")
+        await says(page, "#run-facts", "stopping, waits for step 'transfer'")
+        await says(page, "#run-facts", "requested")
+        assert await page.is_hidden("#run-cancel")
+        for answer, status in (("#confirm-no", "running"), ("#confirm-yes", "cancelled")):
+            await page.click("#run-force")
+            await says(page, "#confirm", "gives up steps in progress")
+            await page.click(answer)
+            await says(page, "#run-facts", status)
+        assert await page.is_hidden("#run-force")
 
 
 async def test_a_signal_without_an_answer_is_delivered_once(staging, visit):

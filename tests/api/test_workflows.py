@@ -1,5 +1,6 @@
 """/v1/workflows on a real node with authentication. The tests share it, and use distinct workflow names."""
 
+import asyncio
 from datetime import UTC, datetime
 from random import Random
 from urllib.parse import quote
@@ -17,7 +18,18 @@ from kvstore.meta.policy import Grant
 from kvstore.operations import Put
 from kvstore.runs.keys import RunKeys
 from kvstore.runs.records import Entry, encode
-from kvstore.workflows import RunFailed, RunPaused, Worker, Workflows, publish, step, wait_signal, workflow
+from kvstore.testing.polling import until
+from kvstore.workflows import (
+    RunCancelled,
+    RunFailed,
+    RunPaused,
+    Worker,
+    Workflows,
+    publish,
+    step,
+    wait_signal,
+    workflow,
+)
 from tests.service.secured import CREDENTIALS, bearer, credential, secured, token
 
 pytestmark = pytest.mark.asyncio(loop_scope="module")
@@ -267,3 +279,39 @@ async def test_a_fork_is_started_once(api):
         ("/missing/fork", {"from_step": "1"}, 404),
     ):
         assert (await call(api, "POST", path, body))[0] == status, body
+
+
+async def test_a_repeated_cancellation_changes_nothing_and_only_force_gives_up_a_step(api):
+    begun = asyncio.Event()
+
+    @step
+    async def transfer() -> None:
+        begun.set()
+        await asyncio.Event().wait()
+
+    @workflow
+    async def endless() -> None:
+        await transfer()
+
+    async def shown():
+        return (await call(api, "GET", "/endless"))[1]
+
+    async def awaits_the_step():
+        return (await shown())["waiting_for"] == "step 'transfer'"
+
+    once, requested = {"Idempotency-Key": "cancel"}, (200, {"id": "endless", "cancel_requested": True})
+    async with Worker(api.kv, [endless]) as worker:
+        await worker.runs.start(endless, id="endless")
+        await begun.wait()
+        assert await call(api, "POST", "/endless/cancel", headers=once) == requested
+        await until(awaits_the_step)
+        before, request = await shown(), await api.kv.get_record(RunKeys("endless").cancel)
+        assert (before["status"], before["cancel_requested"]) == ("running", True)
+        for query, headers in (("", once), ("", {}), ("?force=false", {"Idempotency-Key": "another"})):
+            assert await call(api, "POST", f"/endless/cancel{query}", headers=headers) == requested
+        assert (await call(api, "POST", "/endless/cancel?force=1"))[0] == 400
+        assert (await call(api, "POST", "/endless/cancel?force=true", who="reader"))[0] == 403
+        assert (await shown(), await api.kv.get_record(RunKeys("endless").cancel)) == (before, request)
+        assert await call(api, "POST", "/endless/cancel?force=true", headers=once) == requested
+        with pytest.raises(RunCancelled):
+            await worker.runs.result("endless", timeout=30)

@@ -1,12 +1,28 @@
 """`kvctl workflows retry|cancel` with a filter, and rejected signals in `show`."""
 
+import asyncio
 import json
+import threading
+from collections import Counter
 
+import click
 import pytest
 
-from kvstore.cli.coordination import workflows_bulk
+from kvstore.cli.coordination import workflows, workflows_bulk
 from kvstore.client import SyncClient
-from kvstore.workflows import RunFailed, Worker, Workflows, compensate, step, wait_signal, workflow
+from kvstore.runs.limits import LIST_RUNS_MAX
+from kvstore.testing.polling import eventually
+from kvstore.workflows import (
+    FailRun,
+    RunCancelled,
+    RunFailed,
+    Worker,
+    Workflows,
+    compensate,
+    step,
+    wait_signal,
+    workflow,
+)
 
 
 def outcomes(document):
@@ -76,7 +92,7 @@ async def undo():
 async def failing(rolls_back):
     if rolls_back:
         compensate(undo)
-    raise KeyError
+    raise FailRun
 
 
 def test_retry_continues_past_a_refusal(ctl):
@@ -99,3 +115,71 @@ def test_show_prints_why_a_signal_was_rejected(ctl):
         ctl("workflows", "signal", "a", "count", "--input", value)
     with SyncClient(ctl.endpoints) as kv, Worker(kv, [counting]):
         assert "signal 'count' cannot be read as int" in ctl("workflows", "show", "a", "--wait").stdout
+
+
+def test_the_awaited_step_is_shown_and_force_asks_before_it_gives_it_up(ctl, monkeypatch):
+    begun, questions, agrees = threading.Semaphore(0), [], False
+
+    @step
+    async def transfer():
+        begun.release()
+        await asyncio.Event().wait()
+
+    @workflow
+    async def endless():
+        await transfer()
+
+    async def confirm(question):
+        questions.append(question)
+        if not agrees:
+            raise click.Abort
+
+    with SyncClient(ctl.endpoints) as kv, Worker(kv, [endless]) as worker:
+        for run_id in "abcd":
+            worker.runs.start(endless, id=run_id)
+            assert begun.acquire(timeout=30)
+        for _ in range(2):
+            ctl("workflows", "cancel", "a")
+        eventually(lambda: "stopping, waits for step 'transfer'" in ctl("workflows", "list").stdout)
+        shown = ctl("workflows", "show", "a")
+        assert all(part in shown.stdout for part in ("running (cancellation requested)", "for  step 'transfer'"))
+        assert "--force" in shown.stderr
+        assert ctl("workflows", "cancel", "a", "--force").stdout == "forced cancellation requested\n"
+
+        for module in (workflows, workflows_bulk):
+            monkeypatch.setattr(module, "confirm", confirm)
+        monkeypatch.setattr("click.testing._NamedTextIOWrapper.isatty", lambda _: True, raising=False)
+        for selection in (["b"], ["--name", "endless"]):
+            assert ctl("workflows", "cancel", *selection, "--force", exit_code=None).exit_code
+        assert not any(worker.runs.describe(run_id).cancel_requested for run_id in "bcd")
+        agrees = True
+        for selection in (["b"], ["--name", "endless"]):
+            ctl("workflows", "cancel", *selection, "--force")
+        assert ["gives up steps in progress" in question for question in questions] == [True] * 4
+        for run_id in "abcd":
+            with pytest.raises(RunCancelled):
+                worker.runs.result(run_id, timeout=30)
+
+
+@pytest.mark.slow
+def test_retry_continues_several_pages_of_paused_runs_after_a_corrected_release(ctl):
+    def release(table):
+        async def pricing(number: int) -> int:
+            return table["price"] * number
+
+        return workflow(pricing)
+
+    def counts():
+        return Counter(run.status for run in runs.list())
+
+    count = LIST_RUNS_MAX + 50
+    with SyncClient(ctl.endpoints, timeout=60) as kv:
+        runs = Workflows(kv)
+        for number in range(count):
+            runs.start("pricing", number, id=str(number))
+        with Worker(kv, [release({})]):
+            eventually(lambda: counts() == {"paused": count}, seconds=100)
+        with Worker(kv, [release({"price": 2})]):
+            done = ctl.json("workflows", "retry", "--status", "paused", "--yes")
+            assert outcomes(done) == {str(number): "retried" for number in range(count)}
+            eventually(lambda: counts() == {"completed": count}, seconds=100)

@@ -195,3 +195,13 @@ def test_a_stream_is_printed_and_read_with_a_blocking_client(ctl: Kvctl) -> None
     assert "STREAM" in ctl("workflows", "show", "spoken").stdout
     assert "nothing new" in ctl("workflows", "stream", "silent", "out", "--timeout", "1", exit_code=1).stderr
     ctl("workflows", "stream", "missing", "out", exit_code=3)
+
+
+def test_long_numbers_are_shown_with_every_digit(ctl: Kvctl) -> None:
+    number = "1234567890.123456789012345678"
+    ctl("workflows", "start", "paying", "--id", "exact", "--input", number)
+    ctl("workflows", "signal", "exact", "amount", "--input", f'{{"of": {number}}}')
+    ctl("workflows", "schedules", "create", "exact", "paying", "--cron", "@daily", "--input", number)
+    for output in ("table", "json"):
+        assert ctl("workflows", "show", "exact", "--output", output).stdout.count(number) == 2
+        assert number in ctl("workflows", "schedules", "show", "exact", "--output", output).stdout

@@ -30,8 +30,9 @@ async function act(target, work) {
 }
 
 /* Resolves to whether the user has agreed. The focus starts on the button that declines. */
-function confirmed(verb, name, keyspace) {
+function confirmed(verb, name, keyspace, detail = "") {
   const dialog = byId("confirm");
+  Object.assign(byId("confirm-detail"), { textContent: detail, hidden: !detail });
   byId("confirm-title").replaceChildren(`${verb} `, el("bdi", { class: "key" }, name), " in keyspace ", el("b", {}, keyspace), "?");
   const yes = Object.assign(byId("confirm-yes"), { textContent: verb, disabled: true });
   clearTimeout(yes.timer);

@@ -12,9 +12,18 @@ async function writeInView(path, status, request, describe) {
 }
 const writeToRun = (path, action, request, describe) => writeInView(path, byId("run-feedback"), { ...request, path: `${path}/${action}` }, describe);
 
-async function cancelRun(path) {
-  if (!(await confirmed("Cancel run", runs.query.run, runs.query.keyspace))) return;
-  await writeToRun(path, "cancel", { id: randomId() }, (done) => (done.cancel_requested ? "Cancellation requested." : "The run has already finished."));
+const CANCELLATION = {
+  verb: "Cancel run", action: "cancel", done: "Cancellation requested.",
+  detail: "The run awaits its steps in progress, and then runs its compensations.",
+};
+const FORCED_CANCELLATION = {
+  verb: "Force cancel", action: "cancel?force=true", done: "Forced cancellation requested.",
+  detail: "This gives up steps in progress, children, shields and cleanup. What those steps do is not undone, and a compensation that fails is not repeated.",
+};
+
+async function cancelRun(path, { verb, action, done, detail }) {
+  if (!(await confirmed(verb, runs.query.run, runs.query.keyspace, detail))) return;
+  await writeToRun(path, action, { id: randomId() }, (answer) => (answer.cancel_requested ? done : "The run has already finished."));
 }
 
 /* A signal keeps its id until it is changed or known to have arrived, so that sending it again delivers it once. */
@@ -66,7 +75,9 @@ function showRunActions(run) {
   if (!run) return;
   showForkSteps(run);
   byId("run-retry").hidden = !["failed", "paused"].includes(run.status);
-  byId("run-cancel").hidden = byId("run-signal").hidden = Boolean(run.finished_at);
+  byId("run-signal").hidden = Boolean(run.finished_at);
+  byId("run-cancel").hidden = Boolean(run.finished_at) || run.cancel_requested;
+  byId("run-force").hidden = Boolean(run.finished_at) || !(run.cancel_requested || run.status === "paused" || isStopping(run));
   const names = [...new Set(run.timeline.filter((entry) => entry.kind === "signal" && entry.status === "waiting").map((entry) => entry.name))];
   fill(byId("run-signal-names"), JSON.stringify(names), () => names.map((name) => el("option", { value: name })));
 }
@@ -76,7 +87,8 @@ const onRun = (action) => (event) => {
   act(runs.path, () => action(runs.path));
 };
 byId("run-retry").addEventListener("click", onRun((path) => writeToRun(path, "retry", {}, () => "Retrying.")));
-byId("run-cancel").addEventListener("click", onRun(cancelRun));
+byId("run-cancel").addEventListener("click", onRun((path) => cancelRun(path, CANCELLATION)));
+byId("run-force").addEventListener("click", onRun((path) => cancelRun(path, FORCED_CANCELLATION)));
 byId("run-signal").addEventListener("input", () => keepSignal(runs.path));
 byId("run-signal").addEventListener("submit", onRun(signalRun));
 byId("run-fork").addEventListener("submit", onRun(forkRun));

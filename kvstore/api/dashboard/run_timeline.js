@@ -120,7 +120,7 @@ function showRun(run) {
   const state = `${identity} ${run.status} ${run.updated_at} ${run.cancel_requested} ${run.waiting_for} ${run.slot_holders}`;
   fill(byId("run-facts"), state, () => factList({
     Status: statusPill(run.status), Workflow: run.name, Version: run.version?.toString(), Started: dateTime(run.created_at),
-    Duration: el("span", { id: "run-duration" }), Activity: !run.error && runActivity(run), Parent: run.parent && runLink(run.parent),
+    Duration: el("span", { id: "run-duration" }), Activity: (!run.error || isStopping(run)) && runActivity(run), Parent: run.parent && runLink(run.parent),
     Cancellation: run.cancel_requested && !run.finished_at && "requested", Retries: run.retries, "Kept until": run.expires_at && dateTime(run.expires_at),
     Priority: run.priority, "Slots held by": run.slot_holders?.length && el("div", { class: "tags" }, ...run.slot_holders.map((id) => runLink(id))),
     "Forked from": run.forked_from && runLink(run.forked_from), Generation: run.generation, Tags: tagLinks(run).length && el("div", { class: "tags" }, ...tagLinks(run)),

@@ -75,7 +75,11 @@ function stopPollingRuns() {
   runs.poll = null;
 }
 
+/* A running run waits for something only while it is ending. */
+const isStopping = (run) => run.status === "running" && Boolean(run.waiting_for);
+
 function runActivity(run) {
+  if (isStopping(run)) return `stopping, waits for ${run.waiting_for} on ${run.worker}`;
   if (run.error) return errorText(run.error);
   if (run.status === "pending" && !run.waiting_for) return "waiting for a worker";
   if (run.status === "running") return `on ${run.worker}`;

@@ -74,11 +74,12 @@ class WorkflowEndpoint(RunRequests):
         return document(request, {"id": run_id, "signal_id": signal_id, "created": created})
 
     async def cancel(self, request: web.Request) -> web.Response:
-        store, _ = self._begin(request, "write")
+        store, query = self._begin(request, "write", "force")
         await self._bodies.require_empty(request)
-        run_id = _run_id(request)
-        cancel = partial(control.cancel, store, run_id, now=self._now())
-        requested = await store.once(_session(request, "cancel", run_id), run_id, cancel, repeated=True)
+        run_id, force = _run_id(request), flag_in(query, "force")
+        cancel = partial(control.cancel, store, run_id, now=self._now(), force=force)
+        session = _session(request, "force" if force else "cancel", run_id)
+        requested = await store.once(session, run_id, cancel, repeated=True)
         return document(request, {"id": run_id, "cancel_requested": requested})
 
     async def retry(self, request: web.Request) -> web.Response:

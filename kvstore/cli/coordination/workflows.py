@@ -1,5 +1,6 @@
 """`kvctl workflows`: starts, inspects and controls workflow runs."""
 
+import sys
 from collections.abc import Callable
 from contextlib import suppress
 from typing import TYPE_CHECKING, Any
@@ -8,9 +9,17 @@ import click
 
 from kvstore.base.errors import KVError
 from kvstore.base.text import visible
+from kvstore.cli.confirm import confirm
 from kvstore.cli.coordination.workflows_bulk import Action, Selection, change_runs
 from kvstore.cli.coordination.workflows_schedules import schedules
-from kvstore.cli.coordination.workflows_shared import connect, parse_json, print_outcome, tag_option, warn_unserved
+from kvstore.cli.coordination.workflows_shared import (
+    connect,
+    exact_value,
+    parse_json,
+    print_outcome,
+    tag_option,
+    warn_unserved,
+)
 from kvstore.cli.coordination.workflows_text import print_line, print_run, print_runs
 from kvstore.cli.durations import parse_delay
 from kvstore.cli.listing import limit_option
@@ -18,13 +27,17 @@ from kvstore.cli.records import print_value
 from kvstore.cli.render import note, print_json
 from kvstore.cli.target import Target, kvctl_command
 from kvstore.remote.failure import CommandFailed
-from kvstore.runs import control, store, views
+from kvstore.runs import control, queries, store, views
 from kvstore.runs.records import FINISHED, STATUSES
 
 if TYPE_CHECKING:
     from kvstore.client import Client
 
 id_argument = click.argument("run_id", metavar="ID")
+FORCE_GIVES_UP = (
+    "This gives up steps in progress, children, shields and cleanup. "
+    "What those steps do is not undone, and a compensation that fails is not repeated."
+)
 
 
 def selection_options(command: Callable[..., Any]) -> Callable[..., Any]:
@@ -110,13 +123,13 @@ async def show(target: Target, run_id: str, waits: bool) -> None:
     """
     from kvstore.workflows.outcomes import wait
 
-    async with connect(target) as (client, runs):
-        run = await runs.describe(run_id)
+    async with connect(target) as (client, _):
+        run = await queries.describe(client, run_id, decode=exact_value)
         await _warn_without_worker(target, client, run_id, waits=waits)
         if waits:
             with suppress(TimeoutError):
                 await wait(client, run_id, target.timeout)
-            run = await runs.describe(run_id)
+            run = await queries.describe(client, run_id, decode=exact_value)
     if target.json:
         print_json(views.to_json(run))
     else:
@@ -144,7 +157,7 @@ async def stream(target: Target, run_id: str, name: str, after: int) -> None:
     async with connect(target) as (client, _):
         await store.require(client, run_id)
         await _warn_without_worker(target, client, run_id, waits=True)
-        async with RunStream(client, run_id, name, after, target.timeout, views.value_of) as values:
+        async with RunStream(client, run_id, name, after, target.timeout, exact_value) as values:
             try:
                 async for one in values.events() if target.json else values:
                     print_line(one)
@@ -188,9 +201,13 @@ async def signal(
 
 @workflows.command()
 @selection_options
+@click.option("--force", is_flag=True, help="Do not await steps or cleanup, and end a run that cannot be undone.")
 @kvctl_command
-async def cancel(target: Target, run_id: str | None, **options: Any) -> None:
+async def cancel(target: Target, run_id: str | None, force: bool, **options: Any) -> None:
     """Ask a run to stop and to run its compensations. Succeeds even if it has already finished.
+
+    The run awaits its steps in progress, which `show` names, and pauses if it cannot be undone. Repeating the command
+    changes nothing. On a terminal, --force asks for confirmation.
 
     With filters, this applies to each unfinished run that matches them all.
     """
@@ -200,25 +217,31 @@ async def cancel(target: Target, run_id: str | None, **options: Any) -> None:
         if run_id is None:
 
             async def apply(one: str, check: control.Check) -> None:
-                await control.cancel(client, one, now=int(client.time() * 1000), check=check)
+                await control.cancel(client, one, now=int(client.time() * 1000), force=force, check=check)
 
-            action = Action("Cancel {}, and run their compensations?", "requested", statuses, apply)
-            return await change_runs(target, client, selection, action)
-        asked = await runs.cancel(run_id)
-        print_outcome(
-            target, {"id": run_id, "requested": asked}, "cancellation requested" if asked else "already finished"
-        )
+            question = f"{FORCE_GIVES_UP} Force {{}} to end?" if force else "Cancel {}, and run their compensations?"
+            return await change_runs(target, client, selection, Action(question, "requested", statuses, apply))
+        if force and not selection.yes and sys.stdin.isatty():
+            await confirm(f"{FORCE_GIVES_UP} Force run {run_id!r} to end?")
+        asked = await runs.cancel(run_id, force=force)
+        done = "forced cancellation requested" if force else "cancellation requested"
+        print_outcome(target, {"id": run_id, "requested": asked}, done if asked else "already finished")
         await _warn_without_worker(target, client, run_id)
 
 
 @workflows.command()
 @selection_options
-@click.option("--force", is_flag=True, help="Discard the results of cleanup steps, and replace rolled-back children.")
+@click.option(
+    "--force",
+    is_flag=True,
+    help="Discard the results of cleanup steps, replace rolled-back children, and undo with the original arguments.",
+)
 @kvctl_command
 async def retry(target: Target, run_id: str | None, force: bool, **options: Any) -> None:
     """Continue a failed or paused run, without repeating completed steps.
 
-    Exits with 4 if the run has another status, or if compensations or cleanup steps ran after its failure.
+    A run that paused during its rollback repeats the compensations that did not complete. Exits with 4 if the run has
+    another status, if it was rolled back, or if cleanup steps ran after its failure.
 
     With filters, this applies to each failed or paused run that matches them all, and continues past refusals.
     """

@@ -6,12 +6,19 @@ from typing import TYPE_CHECKING, Any
 import click
 
 from kvstore.base.errors import KVError
-from kvstore.cli.coordination.workflows_shared import connect, parse_json, print_outcome, tag_option, warn_unserved
+from kvstore.cli.coordination.workflows_shared import (
+    connect,
+    exact_value,
+    parse_json,
+    print_outcome,
+    tag_option,
+    warn_unserved,
+)
 from kvstore.cli.coordination.workflows_text import print_schedule, print_schedules, schedule_state
 from kvstore.cli.listing import default_limit, limit_option
 from kvstore.cli.render import note, print_json
 from kvstore.cli.target import Target, kvctl_command, run, target_of, target_options
-from kvstore.runs import views
+from kvstore.runs import schedule_control, views
 
 if TYPE_CHECKING:
     from kvstore.client import Client
@@ -79,8 +86,8 @@ async def show(target: Target, name: str) -> None:
 
     Exits with 3 if it does not exist.
     """
-    async with connect(target, schedules=True) as (client, runs):
-        schedule = await runs.describe_schedule(name)
+    async with connect(target, schedules=True) as (client, _):
+        schedule = await schedule_control.describe(client, name, decode=exact_value)
         await _warn_without_worker(target, client, schedule)
     if target.json:
         print_json(views.to_json(schedule))

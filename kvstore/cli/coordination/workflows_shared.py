@@ -12,7 +12,7 @@ from kvstore.cli.render import print_json, warn
 from kvstore.cli.target import Target
 from kvstore.remote import failure
 from kvstore.remote.failure import CommandFailed
-from kvstore.runs import json_numbers, queries
+from kvstore.runs import json_numbers, queries, views
 from kvstore.runs.errors import RunConflict, RunNotFound, ScheduleNotFound, UnreadableRecord
 from kvstore.runs.tags import parse_tags
 
@@ -49,6 +49,11 @@ def parse_json(text: str) -> list[Any]:
         return [msgspec.json.Decoder(float_hook=json_numbers.parse).decode(text)]
     except (ValueError, msgspec.DecodeError, RecursionError) as error:
         raise ValueError(f"""{error}. A string needs double quotes, as in '"text"'""") from None
+
+
+def exact_value(payload: bytes | None) -> Any:
+    """For printing as JSON, with every digit of a long number."""
+    return views.value_of(payload, digits=True)
 
 
 @asynccontextmanager

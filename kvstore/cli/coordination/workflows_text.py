@@ -8,7 +8,7 @@ import click
 
 from kvstore.base.text import duration_text, visible
 from kvstore.cli.records import readable
-from kvstore.cli.render import print_table, to_json, warn
+from kvstore.cli.render import note, print_table, to_json, warn
 from kvstore.runs import views
 from kvstore.runs.limits import TIME_MAX
 from kvstore.runs.records import Failure
@@ -24,7 +24,7 @@ def print_runs(runs: list[views.RunInfo]) -> None:
             run.status,
             _time(run.created_at),
             _duration(run.created_at, run.finished_at),
-            _cell(_error(run.error) or run.waiting_for or ""),
+            _cell(_error(run.error) or _activity(run)),
         )
         for run in runs
     ]
@@ -81,6 +81,8 @@ def print_run(run: views.RunDetail) -> None:
                 click.echo(visible(f"rejected (sent {_time(one.sent_at)}): {one.rejected}"))
     if run.error and run.error.traceback:
         click.echo("\n" + "\n".join(map(visible, run.error.traceback.rstrip().split("\n"))))
+    if run.cancel_requested and run.status == "running" and run.waiting_for:
+        note("the cancellation awaits that work: kvctl workflows cancel ID --force gives it up")
     if run.truncated:
         warn("some entries are not shown, because the run is very large or damaged")
 
@@ -133,6 +135,15 @@ def _print_fields(fields: Mapping[str, object]) -> None:
     for label, value in fields.items():
         if value:
             click.echo(f"{label:<13}{visible(str(value))}")
+
+
+def _activity(run: views.RunInfo) -> str:
+    """A running run waits for something only while it is ending."""
+    return (
+        f"stopping, waits for {run.waiting_for}"
+        if run.status == "running" and run.waiting_for
+        else run.waiting_for or ""
+    )
 
 
 def _row(entry: views.TimelineEntry) -> tuple[Any, ...]:
