@@ -3,7 +3,7 @@
 import re
 
 from kvstore.runs import keys
-from kvstore.workflows import step, wait_signal, workflow
+from kvstore.workflows import FailRun, step, wait_signal, workflow
 
 
 async def leftovers(kv):
@@ -36,6 +36,6 @@ def gated(log, **options):
     async def gated(label, key=None):
         await note(label)
         if await wait_signal("go") == "fail":
-            raise ValueError("as asked")
+            raise FailRun("as asked")
 
     return gated

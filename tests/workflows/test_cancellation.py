@@ -1,11 +1,10 @@
-"""A cancelled run starts no new work, a shield is not interrupted, and a second stop ends any run."""
+"""A cancelled run starts no new work, a shield is not interrupted, and a forced cancellation ends any run."""
 
 import asyncio
 from contextlib import suppress
 
 import pytest
 
-from kvstore.runs import control
 from kvstore.workflows import Cancelled, Worker, compensate, current, shield, sleep, step, wait_signal, workflow
 from kvstore.workflows.engine import journal, replay, stops
 from tests.workflows.driver import driven
@@ -37,13 +36,13 @@ def refunded(code, **options):
     return order
 
 
-async def cancelled(driver, code, times=1, **options):
-    """The status of a run that is cancelled whenever it waits."""
+async def cancelled(driver, code, times=1, force=False, **options):
+    """The status of a run that is cancelled whenever it waits. `force` applies to the last request."""
     order = refunded(code, **options)
     await driver.execute(run_id := await driver.start(order), order, timers=False)
     for remaining in reversed(range(times)):
         driver.skipped += 1
-        await driver.cancel(run_id)
+        await driver.cancel(run_id, force=force and not remaining)
         record = await driver.execute(run_id, order, timers=not remaining)
     return record.status
 
@@ -286,38 +285,61 @@ async def with_endless_cleanup():
 STUCK = [stuck_in_a_handler, stuck_in_every_handler, stuck_in_a_shield, catching_everything, with_endless_cleanup]
 
 
+@pytest.mark.parametrize("times", [1, 2])
 @pytest.mark.parametrize("code", STUCK)
 @driven
-async def test_a_second_cancellation_ends_a_run(driver, code):
-    assert await cancelled(driver, code, times=2) == "cancelled"
-    assert done == ["unlock", "refund"]
+async def test_a_forced_cancellation_ends_a_run(driver, code, times):
+    assert await cancelled(driver, code, times=times, force=True) == "cancelled"
+    assert done == ["unlock"] * (code in (catching_everything, with_endless_cleanup)) + ["refund"]
 
 
-@pytest.mark.parametrize("code", STUCK)
+@pytest.mark.parametrize("code", [stuck_in_a_handler, stuck_in_a_shield, catching_everything])
 @driven
-async def test_the_timeout_ends_a_cancelled_run(driver, code):
-    assert await cancelled(driver, code, timeout=1_000) == "cancelled"
-    assert done == ["unlock", "refund"]
+async def test_a_repeated_cancellation_changes_nothing(driver, code):
+    order = refunded(code)
+    await driver.execute(run_id := await driver.start(order), order, timers=False)
+    await driver.cancel(run_id)
+    assert (await driver.execute(run_id, order)).status == "waiting"
+    before = [item async for item in driver.kv.scan(prefix="workflows/")]
+    driver.skipped += 3_600
+    await driver.cancel(run_id)
+    assert [item async for item in driver.kv.scan(prefix="workflows/")] == before
 
 
 @driven
-async def test_a_cancellation_ends_a_run_that_has_timed_out(driver):
+async def test_a_plain_cancellation_does_not_replace_a_forced_one(driver):
+    order = refunded(stuck_in_a_shield)
+    await driver.execute(run_id := await driver.start(order), order)
+    await driver.cancel(run_id, force=True)
+    await driver.cancel(run_id)
+    assert (await driver.execute(run_id, order)).status == "cancelled"
+
+
+@pytest.mark.parametrize(("code", "status"), [(stuck_in_a_handler, "cancelled"), (stuck_in_a_shield, "waiting")])
+@driven
+async def test_the_timeout_of_a_cancelled_run_interrupts_a_handler_but_no_shield(driver, code, status):
+    assert await cancelled(driver, code, timeout=1_000) == status
+    assert done == ["unlock"] + ["refund"] * (status == "cancelled")
+
+
+@driven
+async def test_a_forced_cancellation_ends_a_run_that_has_timed_out(driver):
     order = refunded(stuck_in_every_handler, timeout=10)
     run_id = await driver.start(order)
     assert (await driver.execute(run_id, order)).status == "waiting"
-    await driver.cancel(run_id)
+    await driver.cancel(run_id, force=True)
     assert (await driver.execute(run_id, order)).error.type == "TimeoutError"
-    assert done == ["unlock", "refund"]
+    assert done == ["refund"]
 
 
 @driven
-async def test_two_cancellations_end_a_branch_that_outlives_the_function(driver):
+async def test_a_forced_cancellation_ends_a_branch_that_outlives_the_function(driver):
     async def code():
         asyncio.create_task(stuck_in_every_handler())  # noqa: RUF006
         await do("ship")
 
-    assert await cancelled(driver, code, times=1) == "waiting"
-    assert await cancelled(driver, code, times=2) == "completed"
+    assert await cancelled(driver, code, times=2) == "waiting"
+    assert await cancelled(driver, code, force=True) == "completed"
     assert done == ["ship", "ship"]
 
 
@@ -332,16 +354,6 @@ async def test_a_repeated_cancellation_lets_short_cleanup_finish(driver):
 
     assert await cancelled(driver, code, times=3) == "cancelled"
     assert done == ["unlock", "refund"]
-
-
-@driven
-async def test_a_parent_never_cancels_for_the_second_time(driver):
-    order = refunded(stuck_in_a_handler)
-    await driver.execute(run_id := await driver.start(order), order)
-    for _ in range(2):
-        driver.skipped += 60
-        await control.cancel(driver.kv, run_id, now=driver.now(), sender=control.BY_PARENT)
-        assert (await driver.execute(run_id, order)).status == "waiting"
 
 
 @pytest.mark.medium
@@ -361,9 +373,8 @@ async def test_an_abandoned_run_compensates_whichever_write_fails(driver, code):
 
     for _ in driver.faults():
         await driver.execute(run_id := await driver.start(order), order)
-        for _ in range(2):
-            driver.skipped += 1
-            await driver.cancel(run_id)
+        for force in (False, True):
+            await driver.cancel(run_id, force=force)
             record = await driver.execute(run_id, order)
         assert record.status == "cancelled"
         assert [item.value async for item in driver.kv.scan(prefix=f"{run_id}/")] == [b"x", b"x"]
@@ -446,7 +457,7 @@ async def after_a_confirmation():
 
 
 async def after_a_long_sleep():
-    await sleep(stops.LONG_GRACE_MS / 1000)
+    await sleep(stops.CLEANUP_WAIT_MS / 1000 + 1)
     await do("release")
 
 

@@ -3,7 +3,7 @@
 import asyncio
 import logging
 
-from kvstore.workflows import Worker, compensate, current, patched, sleep, step, wait_signal, workflow
+from kvstore.workflows import FailRun, Worker, compensate, current, patched, sleep, step, wait_signal, workflow
 from tests.workflows.simulated import job, reach, simulated, work
 
 
@@ -42,8 +42,8 @@ async def test_each_kind_of_change_is_reported_without_any_effect(cluster, kv, r
         logger.removeFilter(logged.append)
     assert (report.ok, report.checked, report.unserved, logged) == (True, 2, {"other": 1}, [])
     assert await verdicts(kv, deployed("calls")) == {"waiting": "pause"}
-    assert await verdicts(kv, deployed("raise")) == {"waiting": "pause", "pending": "fail"}
-    assert await verdicts(kv, deployed("raise", on_error="pause")) == {"waiting": "pause", "pending": "pause"}
+    assert await verdicts(kv, deployed("raise", on_error="fail")) == {"waiting": "pause", "pending": "fail"}
+    assert await verdicts(kv, deployed("raise")) == {"waiting": "pause", "pending": "pause"}
     assert await verdicts(kv, deployed(version=2)) == {"waiting": "missing"}
     assert [item async for item in kv.scan(prefix="")] == before
 
@@ -63,7 +63,7 @@ async def test_a_patch_before_an_interrupted_step_is_judged_as_a_worker_would(cl
     async with Worker(kv, [old], shutdown_timeout=0):
         await reach(cluster, runs, "a", "running")
         await asyncio.sleep(1)
-    assert await verdicts(kv, new) == {"a": "fail"}
+    assert await verdicts(kv, new) == {"a": "pause"}
 
 
 @simulated
@@ -124,7 +124,7 @@ async def test_failures_that_the_journal_already_has_are_not_new(cluster, kv, ru
     @workflow
     async def rolling_back():
         compensate(undo)
-        raise KeyError
+        raise FailRun
 
     @workflow(on_error="pause")
     async def held():
@@ -184,5 +184,5 @@ async def test_the_next_run_of_a_stored_schedule_is_checked(cluster, kv, runs):
     report = await Worker(kv, [deployed()]).check()
     assert (report.ok, report.checked, report.unserved) == (True, 1, {"other": 1})
     [(run_id, kind)] = (await verdicts(kv, needs_more)).items()
-    assert (run_id.partition("@")[0], kind) == ("schedule:yearly", "fail")
+    assert (run_id.partition("@")[0], kind) == ("schedule:yearly", "pause")
     assert await runs.list() == []

@@ -31,7 +31,7 @@ async def in_finally():
     try:
         await do("work", 3)
     finally:
-        await do("release", 8)  # longer than a step in progress may take
+        await do("release", 8)
 
 
 async def in_a_task():
@@ -108,17 +108,16 @@ def test_the_next_worker_runs_the_cleanup():
     assert stopped(in_finally, hand_over=True) == ["work", "release"]
 
 
-@pytest.mark.parametrize("seconds", [1, 3_600])
-def test_endless_cleanup_delays_a_stop_for_a_bounded_time(seconds, monkeypatch):
-    async def endless():
+def test_cleanup_runs_however_long_the_step_in_progress_took(monkeypatch):
+    async def slow():
         try:
-            await do("work", 3)
+            await do("work", 8)
         finally:
-            while True:
-                await do("release", seconds)
+            await asyncio.sleep(1)
+            await do("release", 8)
 
-    monkeypatch.setattr(stops, "LONG_GRACE_MS", 10_000)
-    assert 1 <= len(stopped(endless)) < 12
+    monkeypatch.setattr(stops, "CLEANUP_WAIT_MS", 2_000)
+    assert stopped(slow) == ["work", "release"]
 
 
 def test_a_step_that_has_seen_its_cancellation_is_not_started_again():

@@ -222,13 +222,13 @@ async def test_the_heartbeat_of_a_failed_step_does_not_outlive_its_generation(dr
 
 
 @driven
-async def test_wrong_arguments_fail_the_old_generation(driver):
+async def test_wrong_arguments_pause_the_old_generation(driver):
     @workflow
     async def wrong(count: int):
         await continue_as_new("many")
 
     run = await driver.execute(await driver.start(wrong, 1), wrong)
-    assert (run.status, run.generation, run.error.type) == ("failed", 0, "PayloadError")
+    assert (run.status, run.generation, run.error.type) == ("paused", 0, "PayloadError")
 
 
 @driven
@@ -351,17 +351,20 @@ async def test_values_keep_their_codec_and_type_across_generations_and_versions(
 
 
 @driven
-async def test_a_step_that_the_next_generation_cuts_short_is_reported(driver, caplog):
+async def test_the_next_generation_waits_for_a_step_in_progress(driver):
+    events = []
+
     @step
-    async def slow():
-        await asyncio.sleep(3600)
+    async def note(event, seconds=0):
+        await asyncio.sleep(seconds)
+        events.append(event)
 
     @workflow
     async def flow(first=True):
         if first:
-            task = asyncio.create_task(slow())
-            await asyncio.wait([task], timeout=1)
+            await asyncio.wait([asyncio.create_task(note("slow", 20))], timeout=1)
             await continue_as_new(False)
+        await note("next")
 
     await driver.complete(flow)
-    assert "continued as new, which cancelled its unfinished steps ['slow']" in caplog.text
+    assert events == ["slow", "next"]

@@ -14,6 +14,7 @@ from kvstore.recipes.retrier import Retrier
 from kvstore.runs import keys
 from kvstore.testing import ThreadedCluster
 from kvstore.workflows import (
+    FailRun,
     RunCancelled,
     RunConflict,
     RunFailed,
@@ -111,7 +112,7 @@ async def test_result_covers_every_ending(cluster, kv, runs):
     @workflow
     async def ending(how):
         if how == "fail":
-            raise ValueError("no")
+            raise FailRun("no")
         if how == "signal":
             return (await asyncio.gather(work(0.5), wait_signal("go")))[1]
         return await (sleep(2) if how == "suspend" else work(30))
@@ -121,14 +122,14 @@ async def test_result_covers_every_ending(cluster, kv, runs):
         async def started(how):
             return asyncio.create_task(worker.runs.result(await worker.runs.start(ending, how, id=how), timeout=10))
 
-        with pytest.raises(RunFailed, match="ValueError: no"):
+        with pytest.raises(RunFailed, match="FailRun: no"):
             await (await started("fail"))
         assert await (await started("suspend")) is None
         result = await started("signal")
         await runs.signal("signal", "go", 7)
         assert await result == 7
         result = await started("cancel")
-        await runs.cancel("cancel")
+        await runs.cancel("cancel", force=True)
         with pytest.raises(RunCancelled):
             await result
         result, began = await started("delete"), cluster.time()
@@ -236,7 +237,7 @@ async def test_steps_see_the_workers_context_and_workflow_code_cannot_start_runs
         for run_id in [await worker.runs.start(reader) for _ in range(2)]:
             assert await runs.result(run_id) == "worker"
     async with Worker(kv, [starter, job]) as worker:
-        await reach(cluster, runs, await worker.runs.start(starter), "failed")
+        await reach(cluster, runs, await worker.runs.start(starter), "paused")
     with pytest.raises(RunNotFound):
         await runs.describe("forbidden")
 

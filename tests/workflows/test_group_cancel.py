@@ -44,7 +44,7 @@ def test_the_code_goes_on_after_the_group(race, around):
 
     plain, cancelled = drive(code), drive(code, cancel_after=0)
     assert (plain.status, plain.names) == ("completed", ["work", "work", "unlock", "ship"])
-    finished = ["work", "work"] if around is shield else []
+    finished = ["work", "work"] if around is shield else ["work"]  # the step in progress is awaited
     assert (cancelled.status, cancelled.names) == ("cancelled", ["cancel", *finished, "unlock", "refund"])
     for result in (plain, cancelled):
         assert drive(code, journal=result.journal) == result

@@ -9,7 +9,6 @@ import pytest
 from kvstore.runs import store, transitions
 from kvstore.runs.keys import RunKeys
 from kvstore.workflows import RunCancelled, RunFailed, Worker, compensate, current, step, workflow
-from kvstore.workflows.engine import execution
 from kvstore.workflows.supervision import step_threads
 from kvstore.workflows.supervision.supervisor import THREADS_MIN
 from tests.workflows.simulated import job, metric, reach, serve, simulated
@@ -181,19 +180,14 @@ async def test_a_shielded_step_that_stopped_early_runs_again(cluster, kv, runs):
         assert await runs.result(run_id) == 20
 
 
-@pytest.fixture
-def short_grace(monkeypatch):
-    monkeypatch.setattr(execution, "LONG_GRACE_MS", 5_000)
-
-
-@pytest.mark.usefixtures("short_grace")
 @simulated
-async def test_compensations_overtake_a_blocked_thread_only_after_its_time(cluster, kv, runs):
+async def test_compensations_overtake_a_blocked_thread_only_if_it_was_cut_short(cluster, kv, runs):
     def block(seconds):
         time.sleep(seconds)
         events.append("returned")
 
-    untimed, timed, undo = step(block), step(block, timeout=20), step(lambda: events.append("undone"), name="undo")
+    plain, undo = step(block), step(lambda: events.append("undone"), name="undo")
+    steps = {"timed": step(block, timeout=14), "interruptible": step(block, interruptible=True)}
 
     @step(retries=0)
     async def fail():
@@ -202,24 +196,24 @@ async def test_compensations_overtake_a_blocked_thread_only_after_its_time(clust
     @workflow
     async def flow(seconds, kind):
         compensate(undo)
-        await asyncio.gather((timed if kind == "timed" else untimed)(seconds), *[fail()] if "fail" in kind else [])
+        await asyncio.gather(steps.get(kind, plain)(seconds), *[fail()] if "fail" in kind else [])
         await asyncio.sleep(100)
 
     async with Worker(kv, [flow]) as worker:
         for seconds, kind, overtaken in (
-            (5, "plain", False),
-            (14, "plain", False),
-            (18, "plain", True),
-            (18, "timed", False),
+            (18, "plain", False),
+            (12, "timed", False),
             (18, "fail only", False),
-            (14, "fail", False),
-            (18, "fail", True),
+            (18, "fail", False),
+            (16, "timed", True),
+            (4, "interruptible", True),
+            (4, "forced", True),
         ):
             events = []
             run_id = await runs.start(flow, seconds, kind)
             await asyncio.sleep(1)
             if kind != "fail only":
-                await runs.cancel(run_id)
+                await runs.cancel(run_id, force=kind == "forced")
             with pytest.raises(RunFailed if "fail" in kind else RunCancelled):
                 await runs.result(run_id)
             assert metric(worker, "abandoned_threads") == overtaken

@@ -402,7 +402,7 @@ def test_an_attempt_that_was_given_up_neither_begins_nor_commits(cluster, blocks
         else:
             events.append("commit")
 
-    @step
+    @step(interruptible=True)
     def charge():
         block("step")
         events.append("charge")

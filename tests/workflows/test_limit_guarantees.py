@@ -16,8 +16,19 @@ from kvstore.runs.gate_review import Review
 from kvstore.runs.keys import PAUSED_INDEXED
 from kvstore.testing import ThreadedCluster
 from kvstore.testing.polling import eventually
-from kvstore.workflows import RunFailed, RunPaused, Worker, Workflows, compensate, sleep, step, wait_signal, workflow
-from kvstore.workflows.engine import execution, stops
+from kvstore.workflows import (
+    FailRun,
+    RunFailed,
+    RunPaused,
+    Worker,
+    Workflows,
+    compensate,
+    sleep,
+    step,
+    wait_signal,
+    workflow,
+)
+from kvstore.workflows.engine import execution
 from tests.workflows.limits import all_clean, gated, queued
 from tests.workflows.simulated import job, metric, reach, simulated, work
 
@@ -258,28 +269,19 @@ async def test_a_schedule_skips_ticks_while_a_cancelled_child_is_stopping(cluste
     assert {later - earlier for earlier, later in itertools.pairwise(started)} == {20}
 
 
-@pytest.mark.parametrize(
-    ("ending", "options", "seconds", "waited"),
-    [
-        ("cancelled", {}, 20, 20),
-        ("failed", {}, 20, 20),
-        ("completed", {"concurrency": 1}, 20, 20),
-        ("completed", {}, 20, 0),
-        ("cancelled", {}, 1000, 300),
-    ],
-)
-def test_compensations_and_the_slot_wait_for_cancelled_children(ending, options, seconds, waited):
+@pytest.mark.parametrize(("ending", "waited"), [("cancelled", 400), ("failed", 20), ("completed", 20)])
+def test_compensations_and_the_end_wait_for_cancelled_children(ending, waited):
     async def main(cluster):
         @step
         async def undo():
             undone.append(kv.time())
 
-        @workflow(**options)
+        @workflow
         async def parent():
             compensate(undo)
-            child = asyncio.ensure_future(slow_to_stop(seconds))
+            child = asyncio.ensure_future(slow_to_stop(waited))
             if await wait_signal("end") == "failed":
-                raise KeyError(child)
+                raise FailRun(child.get_name())
 
         undone = []
         async with cluster.client() as kv, Worker(kv, [parent, slow_to_stop], shutdown_timeout=0):
@@ -289,7 +291,7 @@ def test_compensations_and_the_slot_wait_for_cancelled_children(ending, options,
             began = kv.time()
             await (runs.cancel("a") if ending == "cancelled" else runs.signal("a", "end", ending))
             await asyncio.sleep(waited / 2)
-            assert not waited or (await runs.describe("a")).waiting_for == "cancelled children to stop"
+            assert (await runs.describe("a")).waiting_for == "child 'slow_to_stop'"
             await asyncio.sleep(waited / 2 + 1)
             run = await runs.describe("a")
             assert (run.status, len(undone)) == (ending, ending != "completed")
@@ -298,9 +300,10 @@ def test_compensations_and_the_slot_wait_for_cancelled_children(ending, options,
     simulate(main, seeds=1, faults=False)
 
 
-@pytest.mark.parametrize("kind", ["plain", "async"])
-@pytest.mark.parametrize("options", [{}, {"concurrency": 1}])
-def test_no_compensation_or_next_run_overtakes_a_step_that_the_code_gave_up(kind, options):
+@pytest.mark.parametrize(
+    ("kind", "options"), [("async", {}), ("async", {"concurrency": 1}), ("plain", {"concurrency": 1})]
+)
+def test_no_compensation_or_next_run_overtakes_a_step_that_was_interrupted(kind, options):
     events = []
 
     def plain():
@@ -325,7 +328,7 @@ def test_no_compensation_or_next_run_overtakes_a_step_that_the_code_gave_up(kind
         if not options:
             compensate(record, "next")
         async with asyncio.timeout(1):
-            return await step(plain if kind == "plain" else cleans_up)()
+            return await step(plain if kind == "plain" else cleans_up, interruptible=True)()
 
     async def main(cluster):
         async with cluster.client() as kv, Worker(kv, [trip]):
@@ -340,8 +343,7 @@ def test_no_compensation_or_next_run_overtakes_a_step_that_the_code_gave_up(kind
 
 @pytest.mark.parametrize("limited", ["parent", "workflow", "step"])
 @pytest.mark.parametrize("timeout", [None, 0.5])
-def test_a_thread_that_was_given_up_keeps_its_slot(limited, timeout, monkeypatch):
-    monkeypatch.setattr(stops, "THREAD_GRACE_MS", 0)
+def test_a_thread_that_was_given_up_keeps_its_slot(limited, timeout):
     events, release, limits = [], threading.Event(), defaultdict(dict, {limited: {"concurrency": 1}})
 
     def deploy(label):
@@ -352,7 +354,8 @@ def test_a_thread_that_was_given_up_keeps_its_slot(limited, timeout, monkeypatch
 
     @workflow(**limits["workflow"])
     async def rollout(label):
-        await step(deploy, retries=0, timeout=timeout if label == "old" else None, **limits["step"])(label)
+        seconds = timeout if label == "old" else None
+        await step(deploy, retries=0, timeout=seconds, interruptible=True, **limits["step"])(label)
 
     @workflow(**limits["parent"])
     async def parent(label):
@@ -376,7 +379,7 @@ def test_a_thread_that_was_given_up_keeps_its_slot(limited, timeout, monkeypatch
 
 @pytest.mark.slow
 def test_a_thread_that_hangs_loses_its_slots_in_the_end(monkeypatch, caplog):
-    monkeypatch.setattr(execution, "LONG_GRACE_MS", 100)
+    monkeypatch.setattr(execution, "STRAY_SECONDS", 0.1)
     release = threading.Event()
 
     @step(concurrency=1, timeout=0.1, retries=1, backoff=0)
@@ -393,7 +396,6 @@ def test_a_thread_that_hangs_loses_its_slots_in_the_end(monkeypatch, caplog):
                 worker.runs.result(worker.runs.start(flow), timeout=60)
         finally:
             release.set()
-    assert "has given up step 'hang', but cannot compensate or free its slot" in caplog.text
     assert "no longer waits for step 'hang'" in caplog.text
 
 

@@ -60,12 +60,12 @@ async def test_each_failure_is_logged_once_despite_replays(driver, caplog, kind)
             await sleep(60)
 
     run = await driver.execute(await driver.start(order), order)
-    assert (run.status, run.claims) == ("failed", 3)
+    assert (run.status, run.claims) == ("paused", 3)
     assert failures(caplog) == [
         ("WARNING", None, "send", 1, "ConnectionError"),
         ("ERROR", None, "send", 2, "ConnectionError"),
         ("ERROR", None, "undo", 1, "ConnectionError"),
-        ("ERROR", "failed", "undo", 1, "ConnectionError"),
+        ("ERROR", "paused", "undo", 1, "ConnectionError"),
     ]
     assert {(one.run_id, one.workflow) for one in caplog.records if hasattr(one, "error_type")} == {(run.id, "order")}
 
@@ -83,14 +83,14 @@ async def test_a_pause_is_logged_and_so_is_its_cancellation(driver, caplog):
     run_id = await driver.start(old)
     await driver.execute(run_id, old, timers=False)
     await driver.execute(run_id, new)
-    await driver.cancel(run_id)
+    await driver.cancel(run_id, force=True)
     await driver.execute(run_id, new)
     assert failures(caplog) == [("ERROR", status, None, None, "NonDeterminism") for status in ("paused", "cancelled")]
 
 
 @driven
 async def test_a_failed_run_is_logged_once_whatever_happens_to_the_write(driver, caplog):
-    @workflow
+    @workflow(on_error="fail")
     async def broken():
         raise ValueError("one\ntwo\x1b[2J")
 

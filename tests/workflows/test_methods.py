@@ -9,6 +9,7 @@ import pytest
 
 from kvstore.client import Client, SyncClient
 from kvstore.workflows import (
+    FailRun,
     RunFailed,
     RunPaused,
     Worker,
@@ -82,7 +83,7 @@ class Mailer:
         compensate(Mailer.plain, self, "unbound")
         compensate(self.record, "undone")
         compensate(self.outer_class, "")
-        raise KeyError
+        raise FailRun
 
 
 class Sub(Mailer):
@@ -97,7 +98,7 @@ async def test_methods_are_bound_and_the_instance_is_shared(cluster, kv, runs):
         assert await runs.result(run_id) == ["smtp:ada", "smtp:unbound", "Sub1Sub2", "Sub1Sub2", "12", "12"]
         detail = await runs.describe(run_id)
         assert (detail.name, detail.input, detail.timeline[0].name) == ("welcome", ["ada"], "record")
-        with pytest.raises(RunFailed, match=r"KeyError$"):
+        with pytest.raises(RunFailed, match=r"FailRun$"):
             await runs.result(await runs.start(Mailer.doomed))
     assert mailer.sent == ["ada", "unbound", "unbound", "bound"]
     assert await kv.get_many(["host", "undone"]) == [b"smtp", b"smtp"]
@@ -155,7 +156,7 @@ async def test_the_client_is_refused_where_it_cannot_work(cluster, kv, runs):
     async with Worker(kv, [put]):
         await runs.result(await runs.start(put, "async"))
         for how, error in (("workflow", "move the call into a step"), ("nested", "async def"), ("plain", "async def")):
-            with pytest.raises(RunFailed, match=error):
+            with pytest.raises(RunPaused if how == "workflow" else RunFailed, match=error):
                 await runs.result(await runs.start(put, how))
     assert await kv.get("async") == b"async"
 

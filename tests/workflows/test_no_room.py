@@ -9,7 +9,7 @@ from prometheus_client import CollectorRegistry
 from kvstore.client import Client, DiskFull, Put, QuotaExceeded
 from kvstore.recipes import Queue
 from kvstore.recipes.no_room import refusal_in
-from kvstore.workflows import RunCancelled, RunFailed, Worker, compensate, current, step, wait_signal, workflow
+from kvstore.workflows import FailRun, RunCancelled, RunFailed, Worker, compensate, current, step, wait_signal, workflow
 from tests.workflows.quotas import fill, set_quota
 from tests.workflows.simulated import metric, reach, simulated
 
@@ -65,7 +65,7 @@ async def transactional(txn, how):
 async def writes(how):
     if how == "compensation":
         compensate(plain, how)
-        raise ValueError
+        raise FailRun
     await (transactional if how == "transactional" else plain)(how)
 
 

@@ -179,8 +179,9 @@ async def test_a_retry_never_repeats_cleanup_steps_unless_forced(driver, reraise
     assert shop.calls == ["bad", "bad", "cleanup"]
 
 
+@pytest.mark.parametrize("on_error", [None, "pause"])
 @driven
-async def test_a_rollback_that_began_before_the_option_was_deployed_finishes(driver):
+async def test_a_rollback_that_began_before_the_option_was_deployed_finishes(driver, on_error):
     shop = Shop("refund")
 
     @step(backoff=100)
@@ -191,10 +192,10 @@ async def test_a_rollback_that_began_before_the_option_was_deployed_finishes(dri
         compensate(refund)
         raise KeyError("bug")
 
-    run_id = await driver.start(workflow(flow))
-    assert (await driver.execute(run_id, workflow(flow), timers=False)).status == "waiting"
+    run_id = await driver.start(failing := workflow(flow, on_error="fail"))
+    assert (await driver.execute(run_id, failing, timers=False)).status == "waiting"
     shop.broken.clear()
-    assert (await driver.execute(run_id, workflow(flow, on_error="pause"))).status == "failed"
+    assert (await driver.execute(run_id, workflow(flow, on_error=on_error))).status == "failed"
 
 
 @driven

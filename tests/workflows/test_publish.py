@@ -153,8 +153,8 @@ async def test_names_and_sizes_are_bounded(driver):
     assert [(run.status, run.error and run.error.type) for run in runs] == [
         ("failed", "PayloadTooLarge"),
         ("paused", "CannotContinue"),
-        ("failed", "PayloadTooLarge"),
-        ("failed", "Invalid"),
+        ("paused", "PayloadTooLarge"),
+        ("paused", "Invalid"),
         ("completed", None),
     ]
     with pytest.raises(RuntimeError, match="workflow code"):

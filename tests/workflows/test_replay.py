@@ -275,7 +275,7 @@ async def test_signals_are_consumed_once_and_race_timers_by_arrival(driver):
 
 @driven
 async def test_children_return_fail_and_are_cancelled(driver):
-    @workflow
+    @workflow(on_error="fail")
     async def child(x: int) -> Point:
         return Point(6 // x)
 
@@ -326,10 +326,10 @@ async def test_steps_in_flight_end_before_cleanup_and_compensation(driver, cause
 
 
 @driven
-async def test_run_timeout_interrupts_a_hung_step(driver):
+async def test_run_timeout_interrupts_a_hung_step_that_allows_it(driver):
     @workflow(timeout=0.1)
     async def flow():
-        await echo(1, 1e9)
+        await step(echo.function, interruptible=True)(1, 1e9)
 
     assert (await driver.execute(await driver.start(flow), flow)).error.type == "TimeoutError"
 
@@ -389,10 +389,10 @@ async def test_changed_code_pauses_without_effects_until_it_is_fixed(driver):
 
 
 @driven
-async def test_cancellation_skips_compensations_only_if_the_run_was_paused(driver):
+async def test_cancellation_skips_compensations_only_if_it_is_forced(driver):
     record = await driver.execute(await driver.start(program("as")), program("as"), timers=False)
-    for status in ("paused", "cancelled"):
-        await driver.cancel(record.id)
+    for status in ("paused", "paused", "cancelled"):
+        await driver.cancel(record.id, force=status == "cancelled")
         assert (await driver.execute(record.id, program("e"))).status == status
 
 
@@ -504,7 +504,7 @@ async def test_large_results_of_children_pause_the_parent_which_can_be_cancelled
     with pytest.raises(journal.CannotContinue):
         await reader.read_inbox()
     assert len(reader.children) == 1
-    await driver.cancel(run_id)
+    await driver.cancel(run_id, force=True)
     assert (await driver.execute(run_id, flow)).status == (await driver.record(last)).status == "cancelled"
 
 
@@ -517,7 +517,7 @@ async def test_a_missing_await_is_named(driver):
 
     for passed in (False, True):
         record = await driver.execute(await driver.start(flow, passed), flow)
-        assert record.status == "failed" and "missing `await`" in record.error.message
+        assert record.status == "paused" and "missing `await`" in record.error.message
 
 
 @driven

@@ -241,7 +241,7 @@ def test_a_start_of_the_rate_is_not_kept_waiting_for_a_thread():
 def test_a_thread_keeps_its_slot_after_the_workflow_has_stopped_waiting():
     inside, release = [], threading.Event()
 
-    @step(concurrency=1)
+    @step(concurrency=1, interruptible=True)
     def call():
         inside.append(release.is_set())
         release.wait()

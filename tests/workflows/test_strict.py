@@ -514,6 +514,6 @@ async def test_a_run_that_a_breach_has_paused_compensates_when_it_is_cancelled(d
 
     run_id = await driver.start(order)
     assert (await driver.execute(run_id, order)).status == "paused"
-    await driver.cancel(run_id)
+    await driver.cancel(run_id, force=True)
     record = await driver.execute(run_id, order)
     assert (record.status, record.error, effects) == ("cancelled", None, ["refund c1", "release"])

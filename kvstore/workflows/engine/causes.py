@@ -64,9 +64,10 @@ class Causes:
         raised = self.first_raised(bugs, order)
         return Failure.of(error, OWN_CODE if raised == order else f"{OWN_CODE} {raised}")
 
-    def first_raised(self, bugs: list[BaseException], order: int) -> int:
-        """The order of the last outcome before the first of them. `order` is the present one."""
-        return min(self._raised.get(id(one), (one, order))[1] for bug in bugs for one in _chain(bug))
+    def first_raised(self, errors: list[BaseException], order: int) -> int:
+        """The order of the last outcome before the first of them, their members or their causes. `order` is now."""
+        parts = (one for error in errors for member in _with_members(error) for one in _chain(member))
+        return min(self._raised.get(id(one), (one, order))[1] for one in parts)
 
 
 def _is_group(error: BaseException) -> bool:

@@ -2,6 +2,7 @@
 
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
+from typing import NamedTuple
 
 from kvstore.runs.records import Entry, Failure
 from kvstore.workflows.engine.replay import Replay
@@ -14,8 +15,13 @@ class Rehearsal(Replay):
         return True
 
 
-def foresee_pause(replay: Replay, entries: dict[str, Entry], body: Callable[[], Awaitable[bytes]]) -> Failure | None:
-    """The error for which the run would pause as soon as the calls that it has asked to stop had stopped.
+class Pause(NamedTuple):
+    error: Failure
+    given_up: set[str]  # the positions of the waits that the error would end on its way
+
+
+def foresee_pause(replay: Replay, entries: dict[str, Entry], body: Callable[[], Awaitable[bytes]]) -> Pause | None:
+    """Whether the run would pause as soon as the calls that it has asked to stop had stopped.
 
     A TaskGroup cancels its other tasks before it raises a bug. Their children would roll back, for good.
     """
@@ -27,6 +33,6 @@ def foresee_pause(replay: Replay, entries: dict[str, Entry], body: Callable[[], 
             while call := next(iter(rehearsal.asked), None):
                 order = rehearsal.order + 1
                 rehearsal.deliver(Entry(call.position, call.kind, call.name, "cancelled", 0, order=order, awaits=True))
-        return rehearsal.held
+        return rehearsal.held and Pause(rehearsal.held, {call.position for call in rehearsal.abandoned})
     finally:
         rehearsal.discard()

@@ -1,0 +1,172 @@
+"""A call that is dropped without `await` pauses its run, or fails the step that dropped it."""
+
+import asyncio
+import gc
+from contextlib import suppress
+
+import pytest
+
+from kvstore.workflows import compensate, continue_as_new, sleep, step, wait_signal, workflow
+from tests.workflows.driver import driven
+
+pytestmark = pytest.mark.filterwarnings("ignore:coroutine .* was never awaited")
+
+done = []
+
+
+@pytest.fixture(autouse=True)
+def forget():
+    done.clear()
+
+
+@step(retries=0)
+async def do(what):
+    if what == "fail":
+        raise ConnectionError
+    done.append(what)
+
+
+@workflow
+async def child():
+    pass
+
+
+async def helper():
+    await do("charge")
+
+
+@pytest.mark.parametrize(
+    ("call", "name"),
+    [
+        (lambda: do("charge"), "step 'do'"),
+        (child, "workflow 'child'"),
+        (helper, "helper()"),
+        (lambda: sleep(60), "sleep()"),
+        (continue_as_new, "continue_as_new()"),
+    ],
+)
+@driven
+async def test_the_run_pauses_before_its_next_call(driver, call, name):
+    @workflow
+    async def order():
+        await do("reserve")
+        call()
+        await do("ship")
+
+    run_id = await driver.start(order)
+    for _ in range(2):
+        record = await driver.execute(run_id, order)
+        assert (record.status, done) == ("paused", ["reserve"])
+        assert f"calls {name}, but never awaits it" in record.error.message
+        await driver.retry(run_id)
+
+
+async def kept_until_the_end():
+    receipt = do("charge")  # noqa: F841
+    await sleep(60)
+
+
+async def in_a_handler():
+    try:
+        await do("fail")
+    except ConnectionError:
+        do("charge")
+
+
+async def in_a_task_at_the_end():
+    asyncio.create_task(do("charge"))  # noqa: RUF006
+
+
+@pytest.mark.parametrize("code", [kept_until_the_end, in_a_handler, in_a_task_at_the_end])
+@driven
+async def test_a_run_does_not_complete_without_its_work(driver, code):
+    record = await driver.execute(await driver.start(flow := workflow(code)), flow)
+    assert (record.status, "never awaits it" in record.error.message) == ("paused", True)
+
+
+@driven
+async def test_adding_the_await_continues_the_run(driver):
+    @workflow
+    async def order():
+        await (do("charge") if "corrected" in done else (do("charge"), asyncio.sleep(0))[1])
+        await sleep(60)
+        await do("ship")
+
+    assert (await driver.execute(run_id := await driver.start(order), order)).status == "paused"
+    done.append("corrected")
+    await driver.retry(run_id)
+    assert ((await driver.execute(run_id, order)).status, done) == ("completed", ["corrected", "charge", "ship"])
+
+
+async def passed_by_a_failure():
+    with suppress(ConnectionError):
+        for call in [do("fail"), do("next")]:
+            await call
+
+
+async def passed_by_a_timeout():
+    with suppress(TimeoutError):
+        async with asyncio.timeout(1):
+            for call in [wait_signal("never"), do("next")]:
+                await call
+
+
+async def closed():
+    do("next").close()
+
+
+async def cancelled_before_it_began():
+    asyncio.create_task(do("next")).cancel()
+
+
+async def collected():
+    """Its cycle stands for the garbage of any other code."""
+    cycle = [do("next")]
+    cycle.append(cycle)
+    del cycle
+    gc.collect()
+
+
+@pytest.mark.parametrize(
+    "code", [passed_by_a_failure, passed_by_a_timeout, closed, cancelled_before_it_began, collected]
+)
+@driven
+async def test_other_calls_that_never_run_are_no_mistake(driver, code):
+    assert (await driver.execute(await driver.start(flow := workflow(code)), flow)).status == "completed"
+
+
+@driven
+async def test_a_run_that_has_gone_on_under_an_earlier_release_finishes(driver):
+    @workflow
+    async def order():
+        if "upgraded" in done:
+            do("charge")
+        await sleep(60)
+
+    await driver.execute(run_id := await driver.start(order), order, timers=False)
+    done.append("upgraded")
+    assert (await driver.execute(run_id, order)).status == "completed"
+
+
+@pytest.mark.parametrize("kind", ["plain", "async", "transactional"])
+@driven
+async def test_a_step_that_drops_a_call_fails_at_once(driver, kind):
+    def plain(*txn):
+        for one in txn:
+            one.put("checkout", b"")
+        done.append("attempt")
+        do("charge")
+
+    async def asynchronous():
+        plain()
+
+    checkout = step(asynchronous if kind == "async" else plain, name="checkout", transactional=kind == "transactional")
+
+    @workflow
+    async def order():
+        compensate(do, "release")
+        await checkout()
+
+    record = await driver.execute(await driver.start(order), order)
+    assert (record.status, record.error.type, done) == ("failed", "DroppedCall", ["attempt", "release"])
+    assert await driver.kv.get("checkout") is None
