@@ -14,6 +14,7 @@ from importlib import resources
 from itertools import takewhile
 from zoneinfo import ZoneInfo
 
+import tzdata
 from cronsim import CronSim, CronSimError
 
 from kvstore.runs.records import Run
@@ -54,7 +55,7 @@ def _unwrapped(term: str) -> str:
 @functools.cache
 def portable_zones() -> frozenset[str]:
     """The zones that every worker has. A system may add names such as `localtime`, or ignore their case."""
-    return frozenset(resources.files("tzdata").joinpath("zones").read_text(encoding="ascii").split())
+    return frozenset(resources.files(tzdata).joinpath("zones").read_text(encoding="ascii").split())
 
 
 class Schedule:

@@ -19,11 +19,11 @@ import subprocess
 import sys
 import tempfile
 import threading
+import time
 from contextlib import suppress
 from pathlib import Path
 from typing import NamedTuple
 
-from kvstore.base.clock import SystemClock
 from kvstore.client import Client, KVError, Lease, LeaseNotFound
 
 LOOKS_PER_TTL = 6
@@ -42,7 +42,9 @@ log = logging.getLogger("kvstore.workflows.worker")
 
 def _clock() -> float:
     """The same in both processes. It includes the time that the machine was suspended."""
-    return SystemClock().boot_ms() / 1000
+    if not hasattr(time, "clock_gettime"):  # Windows
+        return time.monotonic()
+    return time.clock_gettime(getattr(time, "CLOCK_BOOTTIME", time.CLOCK_MONOTONIC))
 
 
 def _times(descriptor: int) -> memoryview[float]:
