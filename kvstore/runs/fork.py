@@ -25,7 +25,7 @@ from kvstore.runs.errors import RolledBack, RunConflict
 from kvstore.runs.keys import RunKeys
 from kvstore.runs.records import FINISHED, Entry, Failure, Message, Run, encode
 from kvstore.runs.retry import BATCH_OPERATIONS, Branches, cleanup_of
-from kvstore.runs.rules import GUARD, rules_of
+from kvstore.runs.rules import DECISIONS, RELEASE, guard, rules_of
 from kvstore.runs.store import Contents, Store, find, require, scan
 from kvstore.runs.ticks import tick_id, tick_of
 from kvstore.runs.transitions import Stored, Transition, create, deliver, move, new_run, with_status
@@ -110,6 +110,8 @@ def kept_entries(source: Run, contents: Contents, fork: Fork) -> list[Entry]:
     """
     journal = list(contents.journal.values())
     step = _chosen(source, journal, fork.from_step)
+    if step.asked:  # the code had given it up before its outcome
+        step = replace(step, order=0)
     seen = sorted((entry for entry in journal if entry.order), key=lambda entry: entry.order)
     end = next((entry.order for entry in seen if entry.kind not in _CALLS), math.inf)
     if max(step.order, step.after) >= end:
@@ -132,8 +134,11 @@ def kept_entries(source: Run, contents: Contents, fork: Fork) -> list[Entry]:
             f"run {source.id!r} ran compensations or cleanup, which may have undone the steps whose results the fork "
             "would keep: fork from its first step, or force the fork"
         )
-    decisions = [one for one in journal if one.kind in ("patch", GUARD) and one.position != _INHERITED]
-    return decisions + [replace(one, arguments=0) for one in kept]  # these may differ in the fork, if only by its id
+    decisions = [one for one in journal if one.kind in DECISIONS and one.position != _INHERITED]
+    if RELEASE not in contents.journal:  # no cancelled call was awaited, and a guard of the fork must not change that
+        kept = [replace(one, awaits=False) for one in kept]
+    # Arguments may differ in the fork, if only by its id.
+    return decisions + [replace(one, arguments=0, sealed_arguments=b"") for one in kept]
 
 
 def _inheritance(run: Run, kept: list[Entry], until: float) -> list[Entry]:
@@ -143,7 +148,10 @@ def _inheritance(run: Run, kept: list[Entry], until: float) -> list[Entry]:
     # The children whose messages are copied give the fork its first new outcomes.
     last = max(entry.order for entry in kept) + sum(entry.status == "waiting" for entry in kept)
     time, value = run.created_at, msgpack.encode(min(last, until))
-    return [Entry(_INHERITED, "patch", "inherited outcomes", "completed", time, time, value=value, rules=run.rules)]
+    entries = [Entry(_INHERITED, "patch", "inherited outcomes", "completed", time, time, value=value)]
+    if not any(entry.kind == RELEASE for entry in kept):
+        entries.append(guard("the fork must not run the compensations of its source"))
+    return [replace(entry, rules=run.rules) for entry in entries]
 
 
 def _has_compensated(contents: Contents) -> bool:

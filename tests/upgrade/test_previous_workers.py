@@ -55,14 +55,17 @@ async def test_it_finishes_a_cancellation():
         assert (await Workflows(kv).describe("a-handled")).timeline[-1].name == "refund"
 
 
-async def test_it_executes_a_fork():
+async def test_it_pauses_a_fork_that_inherits_compensations():
     async with both_libraries(PREVIOUS) as (kv, old, new):
         for command in ("start", "work", "signal"):
             await new(command, "source")
         *earlier, last = (await new("work", "source"))["source"]["ordinary"]
         await Workflows(kv).fork("source-ordinary", from_step="failing_child", fork_id="fork-ordinary")
         await old("start", "fork")  # the batch's other runs
-        assert (await old("work", "fork"))["fork"]["ordinary"] == [*earlier, last + 2]
+        await old("work", "fork")
+        assert "release 0.7.0 or later" in (await Workflows(kv).describe("fork-ordinary")).error.message
+        await Workflows(kv).retry("fork-ordinary")
+        assert (await new("work", "fork"))["fork"]["ordinary"] == [*earlier, last + 2]
 
 
 async def test_it_continues_a_stream():

@@ -509,3 +509,147 @@ async def test_a_forced_fork_of_a_paused_child_ends_it_for_its_parent(cluster, k
             await runs.result("p")
         with pytest.raises(RunConflict):
             await runs.retry("p")
+
+
+async def failing_fork(runs, book, from_step):
+    """The fork "f" of a completed run, in which `c` fails."""
+    assert await stopped(runs, await runs.start(book, id="r")) == ("completed", "abc")
+    broken.add("c")
+    return await runs.fork("r", from_step=from_step, fork_id="f")
+
+
+@simulated
+async def test_a_fork_pauses_rather_than_undo_its_source_and_is_retried(cluster, kv, runs):
+    async with Worker(kv, [book := booking()]):
+        assert await stopped(runs, await failing_fork(runs, book, "b")) == ("paused", "b")
+        with pytest.raises(RunPaused, match=r"ValueError: c .*has inherited: retry"):
+            await runs.result("f")
+        broken.clear()
+        await runs.retry("f")
+        assert await stopped(runs, "f") == ("completed", "c")
+
+
+@simulated
+async def test_only_force_ends_a_fork_without_its_inherited_compensations(cluster, kv, runs):
+    async with Worker(kv, [book := booking()]):
+        await stopped(runs, await failing_fork(runs, book, "b"))
+        for steps in ("y", ""):
+            await runs.cancel("f")
+            assert await stopped(runs, "f") == ("paused", steps)
+        await runs.retry("f")
+        assert await stopped(runs, "f") == ("paused", "")
+        await runs.cancel("f", force=True)
+        assert await stopped(runs, "f") == ("cancelled", "")
+        assert await stopped(runs, await runs.fork("r", from_step="b", fork_id="g")) == ("paused", "b")
+        await runs.cancel("g", force=True)
+        assert await stopped(runs, "g") == ("cancelled", "y")
+
+
+@simulated
+async def test_a_fork_that_times_out_runs_only_its_own_compensations(cluster, kv, runs):
+    @workflow(timeout=5)
+    async def book():
+        compensate(undo)
+        await a()
+        await b()
+        compensate(d)
+        await wait_signal("go")
+
+    async with Worker(kv, [book]):
+        await runs.signal("r", "go", start=(book,))
+        assert await stopped(runs, "r") == ("completed", "ab")
+        assert await stopped(runs, await runs.fork("r", from_step="b")) == ("paused", "bd")
+        assert await stopped(runs, await runs.fork("r", from_step="a")) == ("failed", "abdu")  # it keeps no step
+
+
+@simulated
+async def test_a_fork_without_inherited_compensations_fails(cluster, kv, runs):
+    @workflow
+    async def book():
+        await a()
+        await b()
+        compensate(undo)
+        await c()
+
+    async with Worker(kv, [book]):
+        assert await stopped(runs, await failing_fork(runs, book, "b")) == ("failed", "bu")
+
+
+@simulated
+async def test_a_fork_of_a_paused_fork_takes_over_only_what_that_owned(cluster, kv, runs):
+    async with Worker(kv, [book := booking()]):
+        await stopped(runs, await failing_fork(runs, book, "b"))
+        assert await stopped(runs, await runs.fork("f", from_step="c", fork_id="g")) == ("paused", "")
+        await runs.cancel("g", force=True)
+        assert [await stopped(runs, one) for one in "gf"] == [("cancelled", "y"), ("cancelled", "")]
+
+
+@simulated
+async def test_a_source_that_is_paused_in_its_rollback_keeps_its_compensations(cluster, kv, runs):
+    async with Worker(kv, [book := booking()]):
+        broken.update("cx")
+        assert await stopped(runs, await runs.start(book, id="r")) == ("paused", "aby")
+        broken.remove("x")
+        for from_step in "ac":
+            with pytest.raises(RunConflict, match=r"rollback|ran compensations"):
+                await runs.fork("r", from_step=from_step)
+        assert await stopped(runs, await runs.fork("r", from_step="c", force=True)) == ("paused", "")
+        await runs.retry("r")
+        assert await stopped(runs, "r") == ("failed", "x")
+
+
+@simulated
+async def test_the_compensation_of_a_kept_parallel_child_is_inherited(cluster, kv, runs):
+    @workflow
+    async def payment():
+        await a(3)
+
+    async def pay():
+        await payment()
+        compensate(undo)
+
+    @workflow(on_error="pause")
+    async def order():
+        await asyncio.gather(pay(), b(1))
+
+    broken.add("b")
+    async with Worker(kv, [order, payment]):
+        await reach(cluster, runs, await runs.start(order, id="r"), "paused")
+        await asyncio.sleep(5)
+        await runs.fork("r", from_step="b", fork_id="owner")
+        await stopped(runs, "owner")
+        await stopped(runs, await runs.fork("r", from_step="b", fork_id="heir", force=True))
+        for run_id, steps in (("heir", ""), ("owner", "u")):
+            await runs.cancel(run_id, force=True)
+            assert await stopped(runs, run_id) == ("cancelled", steps)
+
+
+@simulated
+async def test_a_fork_of_release_0_6_still_runs_every_compensation(cluster, kv, runs):
+    async with Worker(kv, [book := booking()]):
+        with mock.patch.object(fork, "_inheritance", return_value=[]):  # that release stored no such entries
+            await failing_fork(runs, book, "b")
+        assert await stopped(runs, "f") == ("failed", "byx")
+
+
+@simulated
+async def test_a_step_that_was_awaited_after_its_timeout_runs_again_without_that_timeout(cluster, kv, runs):
+    @step(retries=0)
+    async def slow():
+        if broken:
+            await asyncio.sleep(10)
+            raise ConnectionError
+        return True
+
+    @workflow
+    async def hurried():
+        await a()
+        with suppress(TimeoutError):
+            return await asyncio.wait_for(slow(), 5)
+        return False
+
+    broken.add("slow")
+    async with Worker(kv, [hurried]):
+        assert not await runs.result(await runs.start(hurried, id="r"))
+        broken.clear()
+        assert await forked(runs, "r", "slow") == (True, "")
