@@ -24,7 +24,8 @@ def saga(example: Path, runs: int, seed: int) -> None:
 
     EXAMPLE is the path of examples/saga.py. Every order must reach its expected outcome, each transactional effect
     must happen once, and no completed step may run again. Other runs, which are cancelled, fail and continue as new,
-    must never exceed their concurrency and rate limits or leak a slot.
+    must never exceed their concurrency and rate limits or leak a slot. Purchases meet a buggy release, slow steps,
+    repeated cancellations, failing refunds and forks: each must be paid and shipped, wholly undone, or paused.
     """
     folder = Path(tempfile.mkdtemp(prefix="kvstore-saga-"))
     click.echo(f"{runs} orders, seed {seed}. Data and logs are in {folder}, which is kept unless the check passes.")

@@ -122,7 +122,7 @@ async def perform(job: Job) -> int:
     await sleep(job.seconds)
     if job.ending == "cancelled in cleanup":
         await _replace_cancellation(job)
-    if job.ending == "cancelled twice":
+    if job.ending == "cancelled by force":
         await _outlast_cancellation()
     if job.ending in ("cancelled", "cancelled early", "deleted", "deleted early", "timed out", "probe"):
         await wait_signal("finish")

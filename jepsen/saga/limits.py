@@ -32,7 +32,7 @@ OUTCOMES = {  # by ending
     "paused": "0",
     "cancelled early": "cancelled",
     "cancelled in cleanup": "cancelled",
-    "cancelled twice": "cancelled",
+    "cancelled by force": "cancelled",
     "child": "0",
     "deleted early": "deleted",
     "delayed": "0",
@@ -108,15 +108,15 @@ class Jobs:
             await self._follow_wait(job)
         if job.ending in ("cancelled", "deleted"):
             await self._runs.published(job.id, "round")
-        elif job.ending in ("cancelled in cleanup", "cancelled twice"):
+        elif job.ending in ("cancelled in cleanup", "cancelled by force"):
             await self._runs.published(job.id, "waiting")
-        if job.ending == "cancelled twice":
+        if job.ending == "cancelled by force":
             await self._runs.cancel(job.id)
             await self._runs.published(job.id, "handling")
         if job.ending.startswith(("cancelled", "deleted")):
             await asyncio.sleep(2 * self._rng.random() ** 3)
         if job.ending.startswith("cancelled"):
-            await self._runs.cancel(job.id)
+            await self._runs.cancel(job.id, force=job.ending == "cancelled by force")
         elif job.ending.startswith("deleted"):
             await self._kv.transact(lambda txn: append(txn, job, "withdraw"))
             await self._runs.delete(job.id, force=True)

@@ -5,6 +5,7 @@ Invariant: at most one node and one worker are faulty at a time, and no process 
 
 import asyncio
 import contextlib
+import functools
 import itertools
 import os
 import random
@@ -14,11 +15,13 @@ import time
 from collections import Counter
 from collections.abc import Callable
 from pathlib import Path
+from types import ModuleType
 from typing import Any, TextIO
 
 import aiohttp
 
-from jepsen.saga import jobs, trace
+from jepsen.saga import checkout, jobs, trace
+from jepsen.saga.incidents import Incidents
 from jepsen.saga.limits import Jobs
 from jepsen.saga.orders import Orders
 from kvstore.client import Client
@@ -45,13 +48,14 @@ class WorkerProcess:
         self.name = name
         self._cluster = cluster
         self._example = example
+        self.release = checkout.__name__
 
     async def start(self) -> None:
         folder, endpoints = self._cluster.folder, ",".join(self._cluster.endpoints)
         with (folder / f"{self.name}.log").open("ab") as log:
             self.process = await asyncio.create_subprocess_exec(
-                *(sys.executable, "-c", WORKER, folder / "trace.log", self._example.stem, jobs.__name__),
-                *("--endpoints", endpoints, "--lease-ttl", str(LEASE_SECONDS)),
+                *(sys.executable, "-c", WORKER, folder / "trace.log", self._example.stem, jobs.__name__, self.release),
+                *("--endpoints", endpoints, "--lease-ttl", str(LEASE_SECONDS), "--shutdown-timeout", "1s"),
                 cwd=self._example.parent,
                 stdin=asyncio.subprocess.DEVNULL,
                 stdout=log,
@@ -80,6 +84,7 @@ class Faults:
         self._rng = rng
         self._say = say
         self._began = time.monotonic()
+        self._on_a_worker = asyncio.Lock()
         self.counts: Counter[str] = Counter()
 
     def _report(self, fault: str, target: str) -> None:
@@ -95,18 +100,29 @@ class Faults:
     async def on_workers(self, workers: list[WorkerProcess], stream: TextIO) -> None:
         for kill in itertools.cycle((True, False)):
             await self._interval(0.02)
-            worker = self._rng.choice(workers)
-            worker.send(signal.SIGKILL if kill else signal.SIGSTOP)
-            self._report("kill-worker" if kill else "pause-worker", worker.name)
-            if kill:
+            async with self._on_a_worker:
+                worker = self._rng.choice(workers)
+                worker.send(signal.SIGKILL if kill else signal.SIGSTOP)
+                self._report("kill-worker" if kill else "pause-worker", worker.name)
+                if kill:
+                    await worker.process.wait()
+                    await worker.start()
+                    continue
+                try:
+                    await asyncio.sleep(LEASE_SECONDS * self._rng.uniform(1.2, 2.5))
+                finally:
+                    stream.write(f"resumed {worker.process.pid}\n")
+                    worker.send(signal.SIGCONT)
+
+    async def deploy(self, workers: list[WorkerProcess], release: ModuleType) -> None:
+        """Replace the workers one by one. Other faults of workers may come in between."""
+        self._report("deploy", release.__name__)
+        for worker in workers:
+            async with self._on_a_worker:
+                worker.send(signal.SIGTERM)
                 await worker.process.wait()
+                worker.release = release.__name__
                 await worker.start()
-                continue
-            try:
-                await asyncio.sleep(LEASE_SECONDS * self._rng.uniform(1.2, 2.5))
-            finally:
-                stream.write(f"resumed {worker.process.pid}\n")
-                worker.send(signal.SIGCONT)
 
     async def on_nodes(self, kv: Client) -> None:
         for kill in itertools.cycle((True, False)):
@@ -150,19 +166,21 @@ async def run(example: Path, folder: Path, *, runs: int, seed: int, say: Callabl
             await worker.start()
             stack.push_async_callback(worker.kill)
         faults, began = Faults(cluster, orders, rng, say), time.monotonic()
+        incidents = Incidents(kv, rng, functools.partial(faults.deploy, workers), stall_seconds=3 * STALL_SECONDS)
         async with asyncio.TaskGroup() as group:
             sequences = (faults.on_workers(workers, stream), faults.on_nodes(kv), faults.on_shards(kv))
             tasks = [group.create_task(one) for one in sequences]
             placing = group.create_task(orders.place(ORDERS_IN_FLIGHT, stall_seconds=STALL_SECONDS))
+            provoking = group.create_task(incidents.provoke(more=lambda: not placing.done()))
             await limited.submit(more=lambda: not placing.done())
-            await placing
+            await asyncio.gather(placing, provoking)
             for task in tasks:
                 task.cancel()
         seconds = round(time.monotonic() - began)
         for node in cluster.nodes.values():
             node.send(signal.SIGCONT)
         await asyncio.sleep(2)  # a worker that was still paused gets time to attempt its stale writes
-        violations = await orders.violations() + await limited.violations()
+        violations = await orders.violations() + await limited.violations() + await incidents.violations()
     verdict = trace.check((folder / "trace.log").read_text().splitlines())
     return {
         "seconds": seconds,
@@ -174,6 +192,7 @@ async def run(example: Path, folder: Path, *, runs: int, seed: int, say: Callabl
         "paused_on_entry": verdict.paused_on_entry,
         "limited_runs": len(limited.outcomes),
         "peak_concurrency": limited.peaks,
+        "incidents": incidents.happened,
         "faults": faults.counts,
         "violations": violations + verdict.violations,
     }

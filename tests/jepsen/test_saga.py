@@ -5,6 +5,8 @@ import io
 import json
 import subprocess
 import sys
+from collections import Counter
+from functools import partial
 from pathlib import Path
 
 import pytest
@@ -12,7 +14,8 @@ import pytest
 import jepsen
 from examples import saga
 from jepsen.bugs.patch import Edit, all_applied
-from jepsen.saga import trace
+from jepsen.saga import checkout, trace
+from jepsen.saga.incidents import INCIDENTS, Incidents, check_ledger
 from jepsen.saga.orders import Orders
 from kvstore.workflows import Worker
 
@@ -27,10 +30,63 @@ JOURNAL_AFTER_COMMIT = (
     Edit(COMMIT, "journal.ordered(", "("),
     Edit(COMMIT, "txn.put(keys.entry(entry.position), encode(entry))", "pass"),
 )
+REPLAY = "kvstore.workflows.engine.replay:Replay"
+SIEVE = "kvstore.runs.streams:Sieve.passes"
+PLANTED = {  # the patches, the incident that exposes them, and a part of the violation
+    "a-cancelled-step-is-given-up": (
+        (
+            Edit("kvstore.workflows.engine.stops:Stops.take", "(*running, *interrupted)", "()"),
+            Edit(f"{REPLAY}.ask_to_stop", "call is None or", "True or"),
+        ),
+        Incidents.step_outlasts_cancellation,
+        "is not wholly undone",
+    ),
+    "a-repeated-cancel-is-forced": (
+        (
+            Edit(
+                "kvstore.runs.control:cancel",
+                "and not force:\n                break",
+                ":\n                force = True",
+            ),
+        ),
+        Incidents.cancels_between_debit_and_credit,
+        "is not wholly undone",
+    ),
+    "a-bug-fails-the-run": (
+        (Edit(f"{REPLAY}._pauses_for", 'self.on_error == "fail"', 'self.on_error != "pause"'),),
+        Incidents.buggy_release,
+        "is ['failed'], expected ['completed']",
+    ),
+    "a-failed-compensation-is-ignored": (
+        (Edit(f"{REPLAY}._compensate", "if left:", "if False:"),),
+        Incidents.refund_fails_until_retry,
+        "is not wholly undone",
+    ),
+    "a-fork-runs-inherited-compensations": (
+        (Edit("kvstore.runs.fork:inherited_outcomes", "if entry and", "if False and"),),
+        Incidents.forks_of_a_completed_run_fail,
+        "has repeated",
+    ),
+    "a-fork-leaves-its-source-paused": (
+        (Edit("kvstore.runs.fork:start", "of_source |= await", "await"),),
+        Incidents.forks_race_for_a_paused_run,
+        "has repeated",
+    ),
+    "a-fork-keeps-every-signal": (
+        (Edit("kvstore.runs.fork:_batches", " and one.id in read", ""),),
+        Incidents.fork_needs_a_new_approval,
+        "expected ['cancelled', 'failed']",
+    ),
+    "a-reader-passes-a-retry": (
+        (Edit(SIEVE, "return event.since <=", "return False and"),),
+        Incidents.streaming_step_is_retried,
+        "got 'Pay 10 Pay 100 euros'",
+    ),
+}
 
 
-async def work(cluster):
-    async with cluster.client() as kv, Worker(kv, [saga.place_order], lease_ttl=LEASE_SECONDS):
+async def work(cluster, workflows=(saga.place_order,)):
+    async with cluster.client() as kv, Worker(kv, workflows, lease_ttl=LEASE_SECONDS, shutdown_timeout=0.1):
         await asyncio.Event().wait()
 
 
@@ -92,6 +148,53 @@ def test_the_fence_alone_protects_effects_but_lets_steps_begin_again():
     assert {one.partition(":")[0] for one in violations} == {"rerun"}
 
 
+async def purchases(cluster, only=()):
+    workers = [cluster.spawn(work, cluster, checkout.WORKFLOWS)]
+
+    async def deploy(release):
+        """A crash, and not a shutdown, so that it interrupts the steps of the other incidents."""
+        await cluster.kill(workers.pop())
+        workers.append(cluster.spawn(work, cluster, release.WORKFLOWS))
+
+    async with cluster.client() as kv:
+        incidents = Incidents(kv, cluster.random, deploy, stall_seconds=120)
+        await incidents.provoke(lambda: False, only)
+        return await incidents.violations(), incidents.happened
+
+
+@pytest.mark.slow
+def test_no_incident_leaves_a_purchase_half_undone():
+    (result,) = jepsen.simulate(purchases, seeds=[1], faults=False)
+    assert result.value == ([], {incident.__name__: 1 for incident in INCIDENTS})
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("bug", PLANTED)
+def test_a_broken_rule_is_detected(bug):
+    patches, incident, expected = PLANTED[bug]
+    with all_applied(patches):
+        (result,) = jepsen.simulate(partial(purchases, only=[incident]), seeds=[1], faults=False)
+    assert any(expected in violation for violation in result.value[0]), result.value
+
+
+@pytest.mark.parametrize(
+    ("effects", "statuses", "problem"),
+    [
+        ("reserve charge debit credit ship", "completed cancelled", None),
+        ("reserve charge debit credit ship refund", "completed paused", "has completed, but is not paid and shipped"),
+        ("reserve charge debit credit", "completed", "has completed, but is not paid and shipped"),
+        ("reserve charge refund release", "failed", None),
+        ("reserve charge release", "paused", None),
+        ("reserve charge release", "failed", "has finished, but is not wholly undone"),
+        ("reserve debit release", "cancelled", "has finished, but is not wholly undone"),
+        ("reserve charge refund refund", "paused", "has repeated refund"),
+        ("reserve", "waiting", "is neither finished nor paused"),
+    ],
+)
+def test_ledger_check(effects, statuses, problem):
+    assert check_ledger(Counter(effects.split()), statuses.split()) == problem
+
+
 @pytest.mark.parametrize(
     ("lines", "kinds"),
     [
@@ -127,3 +230,4 @@ def test_command_on_real_processes():
     report = json.loads(done.stdout.splitlines()[-1])
     assert (report["valid"], report["finished"], report["effects"]) == (True, 10, 32)
     assert report["limited_runs"] >= 35
+    assert len(report["incidents"]) == len(INCIDENTS)
