@@ -28,7 +28,7 @@ NO_LEASE_CHECK = (
 NO_FENCE = (Edit(COMMIT, "owner != journal.owner", "False"),)
 JOURNAL_AFTER_COMMIT = (
     Edit(COMMIT, "journal.ordered(", "("),
-    Edit(COMMIT, "txn.put(keys.entry(entry.position), encode(entry))", "pass"),
+    Edit(COMMIT, "txn.put(keys.entry(entry.position), journal.encode(entry))", "pass"),
 )
 REPLAY = "kvstore.workflows.engine.replay:Replay"
 SIEVE = "kvstore.runs.streams:Sieve.passes"
