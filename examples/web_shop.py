@@ -53,7 +53,7 @@ async def charge(order: Order) -> str:
     return f"payment-{current().idempotency_key}"
 
 
-@workflow(strict=True, concurrency=2, limit_key=lambda order: order.customer)  # across all processes
+@workflow(concurrency=2, limit_key=lambda order: order.customer)  # across all processes
 async def fulfil(order: Order) -> Receipt:
     await publish("progress", "awaiting approval")
     approval = await wait_signal("approval", timeout=86_400, type=Approval)

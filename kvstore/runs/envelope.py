@@ -8,7 +8,8 @@ Invariant: notes are stored beside the body (see `records` and `as_input`), whic
 """
 
 import itertools
-from collections.abc import Callable
+import math
+from collections.abc import Callable, Iterable
 from contextlib import suppress
 from datetime import datetime, timedelta, timezone
 from typing import Any
@@ -20,10 +21,11 @@ from msgspec import msgpack
 SEALED = b"\xc1s"
 NOTED = b"\xc1n"
 _NOTED_INPUT = b"\x83\xa6$notes"  # a map of three entries, and its first key
+_NESTED = frozenset({dict, list, tuple})
 INPUT_BYTES = 32  # that `as_input` adds at most
 
 
-class Note(msgspec.Struct, frozen=True, omit_defaults=True):
+class Note(msgspec.Struct, frozen=True, omit_defaults=True, cache_hash=True):
     classes: tuple[str, ...] = ()  # the names of the value's class and of its bases
     unset: tuple[str, ...] = ()  # fields and private attributes that were not given a value
     offset: float | None = None  # of a datetime, in seconds
@@ -41,6 +43,11 @@ class Note(msgspec.Struct, frozen=True, omit_defaults=True):
     remade: tuple[str, ...] = ()  # the attributes and fields that only the instance's class can make again
     layouts: tuple[tuple[str, ...], ...] = ()  # as a payload's only note: the name and keys of each hinted class
     root: Note | None = None  # of the value inside a root model
+    # Since 0.7.0:
+    typed: bool = False  # the writer had that release's rules
+    base: str = ""  # the standard class that the value has, or derives from. It arrives as that, whatever its hint
+    member: str = ""  # the name of an enum's member
+    fields: tuple[str, ...] = ()  # the names of a named tuple's
 
     @property
     def adjusts_text(self) -> bool:
@@ -127,19 +134,34 @@ def decode(
     """Decode without a hint. `wrap` replaces each value whose class was noted. `zones` may read the zone database."""
     if not notes:
         return msgpack.decode(body)
-    places = itertools.count()
+    place, noted = 0, [math.inf, *sorted((one for one in notes if one >= 0), reverse=True)]
 
     def visit(value: Any) -> Any:
-        note = notes.get(next(places))
-        if isinstance(value, dict):
-            value = {visit(key): visit(one) for key, one in value.items()}
-        elif isinstance(value, list | tuple):
-            value = type(value)(map(visit, value))
+        nonlocal place
+        note = None
+        if noted[-1] == place:
+            note = notes[place]
+            noted.pop()
+        place += 1
+        if type(value) is dict:
+            if noted[-1] >= (end := place + 2 * len(value)) and _is_flat(value) and _is_flat(value.values()):
+                place = end
+            else:
+                value = {visit(key): visit(one) for key, one in value.items()}
+        elif type(value) in _NESTED:
+            if noted[-1] >= (end := place + len(value)) and _is_flat(value):
+                place = end
+            else:
+                value = type(value)(map(visit, value))
         elif note and offsets and note.offset is not None and isinstance(value, datetime):
             value = _in_zone(value, timedelta(seconds=note.offset), note.zone if zones else "")
         return wrap(value, note) if wrap and note and note.classes else value
 
     return visit(msgpack.decode(body))
+
+
+def _is_flat(values: Iterable[Any]) -> bool:
+    return _NESTED.isdisjoint(map(type, values))
 
 
 def _in_zone(instant: datetime, offset: timedelta, zone: str) -> datetime:

@@ -51,6 +51,7 @@ from kvstore.workflows.streams import RunStream
 from kvstore.workflows.testing import step_context
 from kvstore.workflows.values.hints import Converter
 from kvstore.workflows.values.payload import Codec
+from kvstore.workflows.values.secrecy import CodecRequired
 from kvstore.workflows.worker import Worker
 
 __all__ = [
@@ -58,6 +59,7 @@ __all__ = [
     "CheckReport",
     "Codec",
     "CodecError",
+    "CodecRequired",
     "Converter",
     "DroppedCall",
     "FailRun",

@@ -30,6 +30,7 @@ from kvstore.workflows.metrics import WorkerMetrics
 from kvstore.workflows.supervision.supervisor import Supervisor
 from kvstore.workflows.supervision.watchdog import RunStuck
 from kvstore.workflows.values.checks import Breach, Checks
+from kvstore.workflows.values.payload import Payloads
 from kvstore.workflows.worker_tasks import now_ms
 
 PROBLEMS_MAX = 10_000
@@ -56,7 +57,7 @@ class CheckReport:
     problem_count: int = 0
     problems: list[RunProblem] = field(default_factory=list)  # the first PROBLEMS_MAX
     unserved: Counter[str] = field(default_factory=Counter)  # the unchecked runs of other workflows, by name
-    breaches: list[RunProblem] = field(default_factory=list)  # of runs that go on, but would pause if they were strict
+    breaches: list[RunProblem] = field(default_factory=list)  # of runs that go on because they are not strict
 
     @property
     def ok(self) -> bool:
@@ -64,10 +65,11 @@ class CheckReport:
 
 
 class _Listing(Checks):
-    """Keeps the first breach of a run that is not strict, in place of logging it."""
+    """Keeps the first breach of a run that is not strict."""
 
     lists = True
     finding: Finding | None = None
+    payloads: Payloads
 
     def tolerate(self, breach: Breach) -> None:
         self.finding = self.finding or ("breach", str(breach))
@@ -82,7 +84,7 @@ class _Listing(Checks):
 
     @functools.cached_property
     def _calls(self) -> dict[tuple[str, int], Entry]:
-        return {(one.name, one.arguments): one for one in self.entries.values() if one.arguments}
+        return {(one.name, known): one for one in self.entries.values() if (known := self.payloads.checksum_in(one))}
 
 
 async def check_runs(kv: Client, settings: Settings, on_problem: Callable[[RunProblem], object] | None) -> CheckReport:
@@ -204,6 +206,7 @@ class _Checker:
         entries = {position: with_error(entry, opened) for position, entry in contents.journal.items()}
         payloads = self._settings.payloads.for_run(run, entries, _Listing)
         listing = cast(_Listing, payloads.checks)
+        listing.payloads = payloads
         claimed = transitions.claimed(run, "", run.updated_at, workflow.version, workflow.code)
         replay = Rehearsal(claimed, entries, payloads)  # type: ignore[abstract]  # a loop without I/O
         if replay.rules > RULES:

@@ -13,6 +13,15 @@ from kvstore.workflows.values import hints, payload
 from kvstore.workflows.values.hints import Converter
 
 
+class _Unchanged:
+    """Stands for the worker's codec, without which a step could report no secret."""
+
+    def encode(self, data: bytes) -> bytes:
+        return data
+
+    decode = encode
+
+
 class StepRecord(AttemptState):
     """What the steps inside a `step_context` block have reported."""
 
@@ -29,7 +38,7 @@ class StepRecord(AttemptState):
 
     def beat(self, details: Any) -> None:
         # As with a worker, the details must be storable, and later changes to them are not seen.
-        self.heartbeats.append(payload.decode(self._payloads.encode(details, "the heartbeat's details")))
+        self.heartbeats.append(self._payloads.decode(self._payloads.encode(details, "the heartbeat's details")))
 
 
 @contextmanager
@@ -48,7 +57,7 @@ def step_context(
     """Set `current()` for the steps that the block calls. The default `idempotency_key` is random."""
     if type(attempt) is not int or attempt < 1:
         raise ValueError(f"attempt must be an integer of at least 1, not {attempt!r:.60}")
-    payloads = payload.Payloads.of(converter, None)
+    payloads = payload.Payloads.of(converter, _Unchanged())
     record = StepRecord(heartbeat_details, cancelled=cancelled, payloads=payloads)
 
     def client() -> Any:
@@ -57,10 +66,10 @@ def step_context(
         return kv
 
     def publish(name: str, value: bytes) -> None:
-        record.published[name] = payload.decode(value)
+        record.published[name] = payloads.decode(value)
 
     def emit(name: str, value: bytes) -> None:
-        record.emitted.setdefault(name, []).append(payload.decode(value))
+        record.emitted.setdefault(name, []).append(payloads.decode(value))
 
     key = uuid.uuid4().hex if idempotency_key is None else idempotency_key
     token = CURRENT.set(

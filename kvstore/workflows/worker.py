@@ -26,7 +26,7 @@ from kvstore.workflows.errors import WorkflowError
 from kvstore.workflows.metrics import WorkerMetrics
 from kvstore.workflows.outcomes import Ending
 from kvstore.workflows.supervision.supervisor import Supervisor
-from kvstore.workflows.values.checks import Checks
+from kvstore.workflows.values.checks import Checks, checked_option
 from kvstore.workflows.values.hints import Converter
 from kvstore.workflows.values.payload import Codec, Payloads
 from kvstore.workflows.worker_tasks import log
@@ -46,7 +46,7 @@ class Worker[C: Client | SyncClient](Resource[C]):
 
     `around_step(context)` and `lifespan(worker)` return context managers, plain or async, that surround each attempt
     of a step and the worker's life. With `debug`, code may block for any time without losing its run.
-    `strict` makes all of its workflows strict.
+    `strict` is the default for that option of its workflows.
     """
 
     def __init__(
@@ -62,7 +62,7 @@ class Worker[C: Client | SyncClient](Resource[C]):
         around_step: hooks.Hook | None = None,
         lifespan: hooks.Hook | None = None,
         debug: bool = False,
-        strict: bool = False,
+        strict: bool | None = None,
     ) -> None:
         super().__init__(kv)
         if type(concurrency) is not int or not 1 <= concurrency <= CONCURRENCY_MAX:
@@ -71,12 +71,10 @@ class Worker[C: Client | SyncClient](Resource[C]):
             raise ValueError(f"lease_ttl must be a positive number of seconds, not {lease_ttl!r}")
         if not 0 <= shutdown_timeout < math.inf:
             raise ValueError(f"shutdown_timeout must be finite and at least 0 seconds, not {shutdown_timeout!r}")
-        if type(strict) is not bool:
-            raise TypeError(f"strict must be True or False, not {strict!r:.60}")
         catalog = _catalog(workflows)
         metrics = WorkerMetrics(catalog)
         served = {(one.name, one.version): one.origin for versions in catalog.values() for one in versions.values()}
-        payloads = Payloads.of(converter, codec, Checks(strict, served))
+        payloads = Payloads.of(converter, codec, Checks(checked_option(strict), served))
         for versions in catalog.values():
             for workflow in versions.values():
                 workflow.signature.check_workflow(payloads)

@@ -13,6 +13,8 @@ from kvstore.workflows import Workflows
 
 ROOT_TOKEN = "r" * 40
 SOURCE = """
+import http
+
 from kvstore.workflows import step, workflow
 
 class Shop:
@@ -30,7 +32,7 @@ shop = Shop()
 
 @workflow
 async def pair():
-    return 1, 2
+    return 1, http.HTTPMethod.GET
 """
 
 
@@ -74,11 +76,13 @@ async def test_reports_problems_survives_a_loop_and_changes_nothing(tmp_path):
         for run_id in ("malformed", "looping"):
             await runs.delete(run_id, force=True)
         await runs.start("pair", id="changing")
-        breach = "the result of workflow 'pair' changes: tuple arrives as list"
+        breach = "the result of workflow 'pair' changes: HTTPMethod has no hint"
+        code, output = await check("--no-strict")
+        assert (code, f"changing (pair) goes on unchecked: {breach}" in output) == (0, True)
+        assert output.endswith("no problems, but 1 would differ or pause as new, strict runs\n")
+        assert [one["id"] for one in json.loads((await check("--no-strict", "-o", "json"))[1])["breaches"]] == [
+            "changing"
+        ]
         code, output = await check()
-        assert (code, f"changing (pair) would pause if it were strict: {breach}" in output) == (0, True)
-        assert output.endswith("no problems, but 1 would pause with --strict\n")
-        assert [one["id"] for one in json.loads((await check("-o", "json"))[1])["breaches"]] == ["changing"]
-        code, output = await check("--strict")
         assert (code, f"changing (pair) would pause: {breach}" in output) == (1, True)
     assert not (tmp_path / "charged").exists()

@@ -8,7 +8,10 @@ from zoneinfo import ZoneInfo
 import msgspec
 import pydantic
 
+from kvstore.runs import records
+from kvstore.runs.keys import RunKeys
 from kvstore.workflows.values import payload
+from kvstore.workflows.values.checks import Checks
 
 TOKYO = datetime(2027, 1, 1, 8, tzinfo=timezone(timedelta(hours=9)))
 BERLIN = ZoneInfo("Europe/Berlin")
@@ -66,7 +69,23 @@ class MoneyConverter:
         return kind(stored)
 
 
-PAYLOADS = payload.Payloads(MoneyConverter())
+class Xor:
+    """Like many ciphers, it decodes with any key."""
+
+    def __init__(self, key):
+        self.key = key
+        self.broken = False
+
+    def encode(self, data):
+        if self.broken:
+            raise ConnectionError("no key service")
+        return bytes(byte ^ self.key for byte in data)
+
+    def decode(self, data):
+        return bytes(byte ^ self.key for byte in data)
+
+
+PAYLOADS = payload.Payloads(MoneyConverter(), Xor(7))
 
 
 def signature(hint):
@@ -89,17 +108,14 @@ def from_json(value, hint):
     return signature(hint).decode_arguments(msgspec.msgpack.encode([value]))[0][0]
 
 
-class Xor:
-    """Like many ciphers, it decodes with any key."""
+def payloads_of_0_6():
+    """Writes and reads as that release did."""
+    (checks := Checks()).begin(None, rules=True, typed=False)
+    return payload.Payloads(checks=checks)
 
-    def __init__(self, key):
-        self.key = key
-        self.broken = False
 
-    def encode(self, data):
-        if self.broken:
-            raise ConnectionError("no key service")
-        return bytes(byte ^ self.key for byte in data)
-
-    def decode(self, data):
-        return bytes(byte ^ self.key for byte in data)
+async def as_of_0_6(kv, run_id):
+    """Store the run's journal again without the flag that the release lacks."""
+    for item in [item async for item in kv.scan(prefix=RunKeys(run_id).journal)]:
+        entry = records.decode(records.Entry, item.value)
+        await kv.put(item.key, records.encode(msgspec.structs.replace(entry, typed=False)))

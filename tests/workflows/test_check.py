@@ -73,7 +73,7 @@ async def test_calls_of_one_step_that_change_places_are_reported(cluster, kv, ru
         async def price(item):
             return item.get("cents")
 
-        @workflow
+        @workflow(strict=False)
         async def order():
             await asyncio.gather(*map(price, calls))
             await wait_signal("go")
@@ -92,7 +92,7 @@ async def test_calls_of_one_step_that_change_places_are_reported(cluster, kv, ru
 @simulated
 async def test_children_that_change_places_are_reported(cluster, kv, runs):
     def calling(*durations):
-        @workflow
+        @workflow(strict=False)
         async def parent():
             await asyncio.gather(*map(job, durations))
 

@@ -12,7 +12,7 @@ from kvstore.workflows import PayloadError, Worker, step, workflow
 from kvstore.workflows.values import payload
 from tests.workflows.simulated import simulated
 
-NAMES = (f"Order{number}" for number in itertools.count())  # each class and field is reported once
+NAMES = (f"Order{number}" for number in itertools.count())
 
 
 class Line(pydantic.BaseModel):
@@ -55,15 +55,14 @@ def signature(hint):
 
 @pytest.mark.parametrize("family", FAMILIES)
 @pytest.mark.parametrize("hinted", [False, True])
-def test_a_dropped_field_is_reported_once(family, hinted, caplog):
+def test_a_dropped_field_is_reported(family, hinted):
     old, new = define(family, name := next(NAMES), id=0), define(family, name, id=0, currency="USD")
     sent = [new(id=1, currency="EUR")]
     stored = signature(list[new]).encode_result(sent) if hinted else payload.encode(sent)
-    assert signature(list[new]).decode_result(stored) == sent
-    assert not caplog.text
-    for _ in range(2):
-        assert signature(list[old]).decode_result(stored) == [old(id=1)]
-    assert caplog.text.count(f"{name}.currency was stored, but") == 1
+    assert signature(list[new]).receive_result(stored, payload.PLAIN).value == sent
+    assert signature(list[old]).decode_result(stored) == [old(id=1)]
+    with pytest.raises(PayloadError, match=f"{name}.currency was stored, but"):
+        signature(list[old]).receive_result(stored, payload.PLAIN)
 
 
 @pytest.mark.parametrize("family", FAMILIES)

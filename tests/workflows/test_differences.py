@@ -12,13 +12,11 @@ import pytest
 
 from kvstore.runs import json_numbers
 from kvstore.workflows.values import differences, payload
-from kvstore.workflows.values.checks import Checks
 from tests.workflows.payloads import TOKYO, Cat, Yes, signature
 
 Size = enum.Enum("Size", "S")
 LEAVES = [None, True, 7, 0.5, "text", b"x", Decimal("1.10"), UUID(int=5), date(2030, 1, 1), timedelta(1), TOKYO, Size.S]
 LEAVES += [Yes("a"), Cat(name="a")]
-STRICT = payload.Payloads(checks=Checks(strict=True))
 
 
 def draw(rng, depth):
@@ -48,16 +46,18 @@ def draw(rng, depth):
 @pytest.mark.parametrize("seed", range(4))
 def test_a_breach_is_found_exactly_if_the_value_changes_and_the_exact_hint_mends_it(seed):
     rng, changes = random.Random(seed), 0
-    for _ in range(150):
+    for _ in range(300):
         value, exact, vague = draw(rng, 3)
-        assert signature(exact).write_result(value, STRICT).breach is None, (value, exact)
+        assert signature(exact).write_result(value, payload.PLAIN).breach is None, (value, exact)
         read = signature(vague).decode_result(signature(vague).encode_result(value))
         changes += (changed := repr(read) != repr(value))
-        written = signature(vague).write_result(value, STRICT)
+        written = signature(vague).write_result(value, payload.PLAIN)
         assert (written.breach is not None) == changed, (value, vague)
         if changed:
-            assert differences.fingerprint(signature(exact).decode_result(written.data)) == written.fingerprint
-            assert differences.fingerprint(read) != written.fingerprint
+            assert (
+                differences.fingerprint(signature(exact).decode_result(written.data), bases=True) == written.fingerprint
+            )
+            assert differences.fingerprint(read, bases=True) != written.fingerprint
         sent = payload.encode(value)
         read = payload.decode(sent, vague)
         found = differences.from_notes(payload.PLAIN.load(sent).value, read)
@@ -69,10 +69,4 @@ def test_a_breach_is_found_exactly_if_the_value_changes_and_the_exact_hint_mends
 def test_a_long_number_of_json_is_plain_data(hint):
     sent = json_numbers.encode([json_numbers.parse("0.12345678901234567890123")], 1000)
     assert payload.PLAIN.load(sent).long_numbers
-    assert len(STRICT.reading(noted=True).receive_signal(sent, hint, (), "it").value) == 1
-
-
-def test_outside_strict_runs_a_sample_is_checked_until_one_breaches():
-    one = signature(Any)
-    values = [[1], [1], (1,), (1,), (1,)]
-    assert [one.write_result(value, payload.PLAIN).breach is not None for value in values] == [0, 0, 0, 1, 1]
+    assert len(payload.PLAIN.reading(noted=True).receive_signal(sent, hint, (), "it").value) == 1

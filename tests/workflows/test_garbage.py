@@ -35,7 +35,7 @@ async def test_a_finished_run_needs_no_collector(cluster, kv, runs):
     async def store(txn) -> None:
         txn.put("k", "v")
 
-    @workflow(strict=True)
+    @workflow
     async def each_kind_of_step() -> None:
         await observe()
         await plain()

@@ -79,4 +79,4 @@ async def test_digits_pass_through_http_and_replays():
         async with httpx.AsyncClient(base_url=cluster.endpoints[0], headers=headers, trust_env=False) as http:
             (await http.post("/v1/workflows/default/a/signal", content=body)).raise_for_status()
             refused = await http.post("/v1/workflows/default/a/signal", content='{"name": "tip", "value": 1e999}')
-        assert (await Workflows(kv).result("a"), refused.status_code) == ([1.0, LONG, LONG], 400)
+        assert (await Workflows(kv).result("a"), refused.status_code) == ([1.0, Decimal(LONG), Decimal(LONG)], 400)

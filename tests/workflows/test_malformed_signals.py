@@ -230,18 +230,19 @@ async def test_json_may_name_a_subclass_or_a_class_of_another_language(driver, n
 
 
 @driven
-async def test_a_senders_own_class_is_read_by_its_fields_with_one_warning(driver, caplog):
+async def test_a_senders_own_class_is_read_by_its_fields_only_without_strict(driver):
     @dataclass
     class ApprovalForm:
         by: str
 
-    for sent in (ApprovalForm("ada"), ApprovalForm("ada"), UrgentApproval("ada")):
-        run_id = await driver.start(order)
+    lenient = workflow(order.function, strict=False)
+    for flow, sent in ((lenient, ApprovalForm("ada")), (order, UrgentApproval("ada"))):
+        run_id = await driver.start(flow)
         await driver.signal(run_id, "approved", sent)
-        await driver.execute(run_id, order)
+        await driver.execute(run_id, flow)
         assert await driver.result(run_id) == "ada"
-    assert caplog.text.count("signal 'approved' changes") == 1
-    assert "ApprovalForm arrives as Approval" in caplog.text
+    await driver.signal(run_id := await driver.start(order), "approved", ApprovalForm("ada"))
+    assert "ApprovalForm arrives as Approval" in (await driver.execute(run_id, order)).error.message
 
 
 @dataclass(frozen=True)

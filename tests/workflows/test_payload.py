@@ -34,8 +34,8 @@ SHIP = payload.Signature(ship, "ship")
 
 def test_hints_restore_types():
     keywords = {"gift": LINE, "other": LINE}
-    data = SHIP.encode_arguments((ORDER, LINE, LINE), keywords)
-    assert SHIP.decode_arguments(data) == ((ORDER, {"price": "1.10"}, LINE), keywords)
+    data = SHIP.encode_arguments((ORDER, {"price": LINE.price}, LINE), keywords)
+    assert SHIP.decode_arguments(data) == ((ORDER, {"price": LINE.price}, LINE), keywords)
     assert SHIP.decode_result(SHIP.encode_result([ORDER])) == [ORDER]
 
 

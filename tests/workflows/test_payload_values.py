@@ -20,7 +20,6 @@ from kvstore.workflows.errors import PayloadError
 from kvstore.workflows.values import payload
 from tests.workflows.payloads import (
     BERLIN,
-    PAYLOADS,
     TOKYO,
     Cat,
     Fox,
@@ -153,7 +152,7 @@ def test_a_model_keeps_its_secrets_and_knows_which_fields_were_set():
     [
         (2**64, int, "cannot be stored"),
         (collections.deque(), Any, "deque"),
-        (type("Name", (str,), {})("a"), str, "Name"),
+        (type("Name", (str,), {})("a"), Any, "Name"),
         (Cat(name="a"), Yes | No, "missing required field `by`"),
     ],
 )
@@ -197,7 +196,7 @@ def test_a_run_of_an_older_release_sees_what_it_saw():
     old = payload.PLAIN.under(0)
     assert old.decode(payload.encode(TOKYO), datetime).tzinfo is UTC
     assert old.decode(payload.encode(Dog("a", "b")), Animal) == Animal("a")
-    assert signature(Any).decode_arguments(payload.encode_input([TOKYO], "f", PAYLOADS), old)[0][0].tzinfo is UTC
+    assert signature(Any).decode_arguments(payload.encode_input([TOKYO], "f", payload.PLAIN), old)[0][0].tzinfo is UTC
 
 
 def test_plain_values_are_not_walked(monkeypatch):

@@ -10,8 +10,9 @@ from zoneinfo import ZoneInfo
 import pydantic
 import pytest
 
-from kvstore.workflows import sleep, step, wait_signal, workflow
+from kvstore.workflows import PayloadError, sleep, step, wait_signal, workflow
 from kvstore.workflows.values import payload
+from kvstore.workflows.values.checks import Checks
 from tests.workflows.driver import driven
 
 TOKYO = ZoneInfo("Asia/Tokyo")
@@ -80,13 +81,15 @@ def test_a_field_whose_type_has_changed_is_validated_by_its_new_type():
     assert (later.value.id, later.value.at, later.validated) == ("none", first.value.at, b"")
 
 
-def test_an_outcome_that_is_too_large_is_reported(caplog):
+def test_an_outcome_that_is_too_large_is_reported():
     class Padded(Base):
         text: Annotated[str, pydantic.AfterValidator(lambda one: one * 300_000)]
 
-    received = payload.PLAIN.receive(payload.encode({"text": "x"}), Padded, "the padded order")
+    sent = payload.encode({"text": "x"})
+    received = payload.Payloads(checks=Checks(strict=False)).receive(sent, Padded, "the padded order")
     assert (len(received.value.text), received.validated) == (300_000, b"")
-    assert "the padded order is too large once validated" in caplog.text
+    with pytest.raises(PayloadError, match="the padded order is too large once validated"):
+        payload.PLAIN.receive(sent, Padded, "the padded order")
 
 
 def test_the_values_of_a_dict_stay_with_their_keys():

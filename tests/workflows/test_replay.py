@@ -145,7 +145,7 @@ async def test_first_execution_sees_what_a_replay_sees(driver):
         items.append("changed")
         return Point(1)
 
-    @workflow
+    @workflow(strict=False)
     async def flow():
         items = []
         view = [await echo((1, Point(2))), await typed(items), items]
@@ -159,7 +159,7 @@ async def test_first_execution_sees_what_a_replay_sees(driver):
     for _ in driver.faults(CRASH):
         views.clear()
         await driver.complete(flow)
-        assert views[0][:-1] == [[1, {"x": 2}], Point(1), [], Declined, "visa was declined", (5, 1)]
+        assert views[0][:-1] == [(1, {"x": 2}), Point(1), [], Declined, "visa was declined", (5, 1)]
         assert views[0] == views[1]
 
 

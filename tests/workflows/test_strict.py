@@ -1,4 +1,4 @@
-"""Each rule for values: a strict run pauses until it is mended, and any other logs once and behaves as before."""
+"""Each rule for values: a run pauses until it is mended, unless `strict` is off or an earlier release began it."""
 
 import asyncio
 import dataclasses
@@ -7,18 +7,18 @@ import os
 import subprocess
 import sys
 import threading
-from collections import defaultdict
 from datetime import datetime
 from decimal import Decimal
 from typing import Annotated, Any, TypedDict
-from uuid import UUID, uuid4
+from uuid import uuid4
 
 import msgspec
 import pydantic
 import pytest
 
-from kvstore.runs import control, transitions
-from kvstore.runs.rules import GUARD
+from kvstore.runs import control, records, transitions
+from kvstore.runs.keys import RunKeys
+from kvstore.runs.rules import RELEASE
 from kvstore.workflows import (
     PayloadError,
     RunPaused,
@@ -34,11 +34,12 @@ from kvstore.workflows import (
 )
 from kvstore.workflows.values import copies
 from tests.workflows.driver import driven
-from tests.workflows.payloads import TOKYO, Cat, Money, MoneyConverter, No, Xor, Yes
+from tests.workflows.payloads import TOKYO, Cat, Money, MoneyConverter, No, Xor, Yes, as_of_0_6
 from tests.workflows.payloads import signature as signature_of
 from tests.workflows.simulated import reach, simulated
 
 PRICE = Decimal("19.99")
+VOTE = Yes("a")  # only a hint restores it
 
 
 class Colour(enum.Enum):
@@ -80,12 +81,11 @@ def fetching(value, hint, effects, seen, *, transactional=False, **options):
 
 
 CHANGES = [
-    ({"price": PRICE}, dict, dict[str, Decimal], " at ['price']: Decimal arrives as str"),
-    ({"a": PRICE, "b": "1"}, dict, dict[str, Decimal | str], " at ['a']: Decimal arrives as str"),
-    ({UUID(int=1): 1}, dict, dict[UUID, int], " at [...]: UUID arrives as str"),
-    ([1, (2, 3)], list, list[int | tuple[int, int]], " at [1]: tuple arrives as list"),
+    ({"vote": VOTE}, dict, dict[str, Yes], " at ['vote']: Yes arrives as dict"),
+    ({"a": Colour.RED, "b": "1"}, dict, dict[str, Colour | str], " at ['a']: Colour arrives as str"),
+    ({Colour.RED: 1}, dict, dict[Colour, int], " at [...]: Colour arrives as str"),
     ({Colour.RED}, set, set[Colour], " at [...]: Colour arrives as str"),
-    (datetime(2030, 1, 1), Any, datetime, ": datetime arrives as str"),
+    (Colour.RED, str, Colour, ": Colour arrives as str"),
     ([Yes("a"), No("b")], Any, list[Yes | No], " at [0]: Yes arrives as dict"),
     (Cat(name="a"), dict, Cat, ": Cat arrives as dict"),
     (No("a"), Yes, No, ": No arrives as Yes"),
@@ -97,26 +97,22 @@ CHANGES = [
 @driven
 async def test_a_result_that_changes_pauses_until_its_hint_restores_it(driver, value, wrong, right, problem):
     effects, seen = [], []
-    run_id = await driver.start(flow := fetching(value, wrong, effects, seen, strict=True))
+    run_id = await driver.start(flow := fetching(value, wrong, effects, seen))
     for _ in range(2):
         run = await driver.execute(run_id, flow)
         assert (run.status, seen) == ("paused", [])
         assert run.error.message.startswith(f"the result of step 'fetch' changes{problem}. Make its type hint")
         await driver.retry(run_id)
-    assert (await driver.execute(run_id, fetching(value, right, effects, seen, strict=True))).status == "completed"
+    assert (await driver.execute(run_id, fetching(value, right, effects, seen))).status == "completed"
     assert (repr(seen), effects) == (repr([value] * 2), [1])
 
 
 @pytest.mark.parametrize(("value", "wrong", "right", "problem"), CHANGES)
 @driven
-async def test_without_strict_it_is_logged_once_and_stored_as_before(driver, caplog, value, wrong, right, problem):
-    flow = fetching(value, wrong, [], seen := [])
+async def test_without_strict_the_run_goes_on_with_what_arrives(driver, value, wrong, right, problem):
+    await driver.complete(fetching(value, wrong, [], seen := [], strict=False))
     signature = signature_of(wrong)
-    for _ in range(3):
-        await driver.execute(run_id := await driver.start(flow), flow)
-        assert (await driver.journal(run_id))["1"].value == signature.encode_result(value)
-    assert seen == [signature.decode_result(signature.encode_result(value))] * 6
-    assert (caplog.text.count("is logged once"), problem in caplog.text) == (1, True)
+    assert seen == [signature.decode_result(signature.encode_result(value))] * 2
 
 
 @pytest.mark.parametrize(
@@ -134,9 +130,8 @@ async def test_without_strict_it_is_logged_once_and_stored_as_before(driver, cap
     ],
 )
 @driven
-async def test_faithful_values_and_validated_data_pass(driver, caplog, value, hint):
-    assert await driver.complete(fetching(value, hint, [], [], strict=True)) is None
-    assert "is logged once" not in caplog.text
+async def test_faithful_values_and_validated_data_pass(driver, value, hint):
+    assert await driver.complete(fetching(value, hint, [], [])) is None
 
 
 @pytest.mark.parametrize("transactional", [False, True])
@@ -144,15 +139,13 @@ async def test_faithful_values_and_validated_data_pass(driver, caplog, value, hi
 async def test_no_fault_loses_the_pause_or_repeats_a_stored_step(driver, transactional):
     for _ in driver.faults():
         effects, seen = [], []
-        wrong, right = (
-            fetching(PRICE, hint, effects, seen, transactional=transactional, strict=True) for hint in (Any, Decimal)
-        )
+        wrong, right = (fetching(VOTE, hint, effects, seen, transactional=transactional) for hint in (Any, Yes))
         run_id = await driver.start(wrong)
         assert ((await driver.execute(run_id, wrong)).status, seen) == ("paused", [])
         effects.clear()
         await driver.retry(run_id)
         await driver.execute(run_id, right)
-        assert (set(seen), effects) == ({PRICE}, [])
+        assert (set(map(repr, seen)), effects) == ({repr(VOTE)}, [])
 
 
 def pricing(hint, effects, *durations):
@@ -161,9 +154,9 @@ def pricing(hint, effects, *durations):
         effects.append(index)
         if durations[index]:
             await asyncio.sleep(durations[index])
-        return PRICE if index != 1 else None
+        return VOTE if index != 1 else None
 
-    @workflow(strict=True)
+    @workflow
     async def flow() -> list[str]:
         return list(map(repr, await asyncio.gather(*map(price, range(len(durations))))))
 
@@ -179,8 +172,8 @@ async def test_parallel_steps_end_before_the_pause_and_are_not_repeated(driver, 
     for _ in range(2):
         assert (await driver.execute(run_id, wrong)).status == "paused"
         await driver.retry(run_id)
-    await driver.execute(run_id, pricing(Decimal | None, effects, *durations))
-    assert await driver.result(run_id) == list(map(repr, [PRICE, None, PRICE, PRICE]))
+    await driver.execute(run_id, pricing(Yes | None, effects, *durations))
+    assert await driver.result(run_id) == list(map(repr, [VOTE, None, VOTE, VOTE]))
     assert effects == [0, 1, 2, 3, *repeated]
 
 
@@ -190,36 +183,35 @@ async def test_parallel_results_are_restored_after_any_fault(driver):
         run_id = await driver.start(wrong := pricing(Any, [], 0, 2, 1))
         assert (await driver.execute(run_id, wrong)).status == "paused"
         await driver.retry(run_id)
-        await driver.execute(run_id, pricing(Decimal | None, [], 0, 2, 1))
-        assert await driver.result(run_id) == list(map(repr, [PRICE, None, PRICE]))
+        await driver.execute(run_id, pricing(Yes | None, [], 0, 2, 1))
+        assert await driver.result(run_id) == list(map(repr, [VOTE, None, VOTE]))
 
 
 @driven
 async def test_another_wrong_hint_does_not_mend_it_and_only_leaving_strict_accepts_it(driver):
-    value, seen = defaultdict(int, a=1), []
-    run_id = await driver.start(fetching(value, dict, [], seen))
-    for hint in (dict, dict[str, int], Any):
-        run = await driver.execute(run_id, fetching(value, hint, [], seen, strict=True))
-        assert "defaultdict arrives as dict" in run.error.message
+    run_id = await driver.start(fetching(VOTE, dict, [], seen := []))
+    for hint in (dict, dict[str, str], No):
+        run = await driver.execute(run_id, fetching(VOTE, hint, [], seen))
+        assert "Yes arrives as dict" in run.error.message
         assert "turn `strict` off" in run.error.message
         await driver.retry(run_id)
-    assert (await driver.execute(run_id, fetching(value, dict, [], seen))).status == "completed"
+    assert (await driver.execute(run_id, fetching(VOTE, dict, [], seen, strict=False))).status == "completed"
 
 
 @driven
 async def test_a_field_of_an_instance_is_named(driver):
-    flow = fetching([Loose(PRICE)], list[Loose], [], [], strict=True)
+    flow = fetching([Loose(VOTE)], list[Loose], [], [])
     run = await driver.execute(await driver.start(flow), flow)
-    assert "changes at [0].price: Decimal arrives as str" in run.error.message
+    assert "changes at [0].price: Yes arrives as dict" in run.error.message
 
 
 @driven
 async def test_the_result_of_a_compensation_does_not_stop_a_rollback(driver):
     @step
     async def undo():
-        return PRICE
+        return VOTE
 
-    @workflow(strict=True)
+    @workflow
     async def flow():
         compensate(undo)
         raise KeyError
@@ -233,29 +225,29 @@ async def test_what_workflow_code_writes_is_checked_even_if_it_catches_everythin
     @workflow
     async def child(price): ...
 
-    @workflow(strict=True)
+    @workflow
     async def flow(price=None):
         try:
             if how != "result":
-                await (child if how == "child" else continue_as_new)(PRICE)
+                await (child if how == "child" else continue_as_new)(VOTE)
         except Exception:
             return None
-        return PRICE
+        return VOTE
 
     run = await driver.execute(run_id := await driver.start(flow), flow)
     subject = {"result": "the result of workflow 'flow'", "child": "argument 'price' of workflow 'child'"}
-    assert run.error.message.startswith(subject.get(how, "argument 'price' of workflow 'flow'") + " changes: Decimal")
+    assert run.error.message.startswith(subject.get(how, "argument 'price' of workflow 'flow'") + " changes: Yes")
     assert (run.status, await driver.journal(run_id)) == ("paused", {})
 
 
 @driven
 async def test_the_check_of_a_result_needs_no_guard(driver):
-    @workflow(strict=True)
+    @workflow
     async def flow() -> datetime:
         return TOKYO
 
     assert (await driver.execute(run_id := await driver.start(flow), flow)).status == "completed"
-    assert GUARD not in await driver.journal(run_id)
+    assert RELEASE not in await driver.journal(run_id)
 
 
 def taking(hint, **options):
@@ -268,7 +260,7 @@ def taking(hint, **options):
 
 @simulated
 async def test_a_start_is_refused_and_a_start_by_name_pauses(cluster, kv, runs):
-    wrong, right, order = taking(dict, strict=True), taking(dict[str, Decimal], strict=True), {"price": PRICE}
+    wrong, right, order = taking(dict), taking(dict[str, Yes]), {"price": VOTE}
     with pytest.raises(PayloadError, match=r"argument 'order' of workflow 'flow' changes at \['price'\]"):
         await runs.start(wrong, order)
     await runs.start("flow", order, id="input")
@@ -276,7 +268,7 @@ async def test_a_start_is_refused_and_a_start_by_name_pauses(cluster, kv, runs):
     async with Worker(kv, [wrong]):
         for run_id, subject in (("input", "argument 'order'"), ("signal", "signal 'go'")):
             await runs.signal(run_id, "go", order)
-            with pytest.raises(RunPaused, match=rf"{subject}.* changes at \['price'\]: Decimal arrives as str"):
+            with pytest.raises(RunPaused, match=rf"{subject}.* changes at \['price'\]: Yes arrives as dict"):
                 await runs.result(run_id)
     async with Worker(kv, [right]):
         for run_id, first in (("input", order), ("signal", {})):
@@ -296,12 +288,12 @@ def test_a_stored_field_that_the_class_lacks_pauses(family):
     async def main(cluster, kv, runs):
         await runs.start(taking(new), sent := new(id=1, tip=2), id="input")
         await runs.start("flow", {"id": 1, "tip": 2}, id="signal")
-        async with Worker(kv, [taking(old)], strict=True):
+        async with Worker(kv, [taking(old)]):
             for run_id in ("input", "signal"):
                 await runs.signal(run_id, "go", sent)
                 with pytest.raises(RunPaused, match=r"Order\.tip was stored, but the class in this process lacks"):
                     await runs.result(run_id)
-        async with Worker(kv, [taking(new)], strict=True):
+        async with Worker(kv, [taking(new)]):
             await runs.retry("input")
             assert await runs.result("input") == repr([sent, sent])
 
@@ -313,7 +305,7 @@ async def test_a_validation_that_cannot_be_stored_pauses(driver):
     class Padded(pydantic.BaseModel):
         text: Annotated[str, pydantic.AfterValidator(lambda one: one * 300_000)]
 
-    run = await driver.execute(await driver.start(flow := taking(Padded, strict=True), {"text": "x"}), flow)
+    run = await driver.execute(await driver.start(flow := taking(Padded), {"text": "x"}), flow)
     assert "is too large once validated" in run.error.message
 
 
@@ -331,19 +323,31 @@ def calling(make, **options):
 
 
 @driven
-async def test_arguments_that_differ_on_replay(driver, caplog):
+async def test_arguments_that_differ_on_replay(driver):
     ids = [uuid4()]
-    run_id = await driver.start(flow := calling(lambda: ids[-1], strict=True))
+    run_id = await driver.start(flow := calling(lambda: ids[-1]))
     await driver.execute(run_id, flow, timers=False)
     ids.append(uuid4())
     assert (await driver.execute(run_id, flow)).error.message.startswith("step 'use' at position 1 has other arguments")
     ids.pop()
     await driver.retry(run_id)
     assert (await driver.execute(run_id, flow)).status == "completed"
-    caplog.clear()
-    for _ in range(2):
-        assert await driver.complete(calling(uuid4)) is None
-    assert caplog.text.count("has other arguments") == 1
+    assert await driver.complete(calling(uuid4, strict=False)) is None
+
+
+@simulated
+async def test_arguments_are_compared_through_a_codec(cluster, kv, runs):
+    pins, codec = [1234], Xor(7)
+    async with Worker(kv, [flow := calling(lambda: pins[-1])], codec=codec) as worker:
+        await reach(cluster, runs, await worker.runs.start(flow, id="a"), "waiting")
+    entry = records.decode(records.Entry, await kv.get(RunKeys("a").entry("1")))
+    assert not entry.arguments
+    assert copies.checksum((1234,), {}).to_bytes(4) not in records.encode(entry)
+    assert (await Worker(kv, [flow], codec=codec).check()).ok
+    pins.append(4321)
+    async with Worker(kv, [flow], codec=codec) as worker:
+        with pytest.raises(RunPaused, match="has other arguments"):
+            await worker.runs.result("a")
 
 
 def order_class(library, **fields):
@@ -358,7 +362,7 @@ def order_class(library, **fields):
 @driven
 async def test_a_field_may_be_added_to_the_class_of_an_argument(driver, library, added, status):
     orders = [order_class(library, item="tea")]
-    run_id = await driver.start(flow := calling(lambda: {"orders": [orders[-1]()]}, strict=True))
+    run_id = await driver.start(flow := calling(lambda: {"orders": [orders[-1]()]}))
     await driver.execute(run_id, flow, timers=False)
     orders.append(order_class(library, **{"item": "tea"} | added))
     assert (await driver.execute(run_id, flow)).status == status
@@ -371,7 +375,7 @@ async def test_a_step_that_waits_for_its_retry_does_not_get_other_arguments(driv
         keys.append(key)
         raise OSError
 
-    @workflow(strict=True)
+    @workflow
     async def flow():
         await flaky(uuid4())
 
@@ -381,7 +385,7 @@ async def test_a_step_that_waits_for_its_retry_does_not_get_other_arguments(driv
 
 @driven
 async def test_a_checksum_of_0_5_is_accepted(driver, monkeypatch):
-    run_id = await driver.start(flow := calling(lambda: {"b": 1, "a": 2}, strict=True))
+    run_id = await driver.start(flow := calling(lambda: {"b": 1, "a": 2}))
     with monkeypatch.context() as patch:
         patch.setattr(definitions, "checksum", copies.checksum_of_0_5)
         await driver.execute(run_id, flow, timers=False)
@@ -409,17 +413,16 @@ for value in (words, dict.fromkeys(words), members, {1: words}, {*words, 1, None
 
 @pytest.mark.parametrize(("make", "name"), [(lambda: [(one for one in "a")], "generator"), (threading.Lock, "lock")])
 @driven
-async def test_arguments_that_cannot_be_copied(driver, caplog, make, name):
-    assert await driver.complete(calling(make)) is None
-    assert caplog.text.count(f"the arguments of step 'use' hold a {name}") == 1
-    run = await driver.execute(run_id := await driver.start(flow := calling(make, strict=True)), flow)
+async def test_arguments_that_cannot_be_copied(driver, make, name):
+    assert await driver.complete(calling(make, strict=False)) is None
+    run = await driver.execute(run_id := await driver.start(flow := calling(make)), flow)
     assert (f"hold a {name}, which cannot be copied" in run.error.message, await driver.journal(run_id)) == (True, {})
 
 
 @pytest.mark.parametrize("make", [current, lambda: KeyError("a"), lambda: Cat(name="a"), lambda: iter([1])])
 @driven
 async def test_data_and_constants_are_valid_arguments(driver, make):
-    assert await driver.complete(calling(make, strict=True)) is None
+    assert await driver.complete(calling(make)) is None
 
 
 @simulated
@@ -442,11 +445,11 @@ async def test_a_converter_mends_it_and_a_codec_hides_keys(cluster, kv, runs):
         __hash__ = None
 
     flow = fetching({"secret": Comparable(15)}, dict[str, Comparable], [], seen := [])
-    async with Worker(kv, [flow], converter=Rounding(), codec=Xor(7), strict=True) as worker:
+    async with Worker(kv, [flow], converter=Rounding(), codec=Xor(7)) as worker:
         with pytest.raises(RunPaused, match=r"changes at \[\.\.\.\]: the Comparable arrives with another value"):
             await worker.runs.result(await worker.runs.start(flow, id="a"))
     assert not [item async for item in kv.scan(prefix="workflows/") if b"secret" in item.value]
-    async with Worker(kv, [flow], converter=Exact(), codec=Xor(7), strict=True) as worker:
+    async with Worker(kv, [flow], converter=Exact(), codec=Xor(7)) as worker:
         await runs.retry("a")
         await worker.runs.result("a")
     assert seen[0]["secret"].cents == 15
@@ -454,31 +457,57 @@ async def test_a_converter_mends_it_and_a_codec_hides_keys(cluster, kv, runs):
 
 @simulated
 async def test_check_lists_what_strict_would_pause(cluster, kv, runs):
-    flows = [fetching(PRICE, Any, [], [], name="result"), calling(uuid4, name="arguments"), calling(int, name="fine")]
-    async with Worker(kv, flows):
+    flows = [calling(uuid4, name="arguments"), calling(int, name="fine")]
+    async with Worker(kv, flows, strict=False):
         for flow in flows:
             await reach(cluster, runs, await runs.start(flow, id=flow.name), "waiting")
-    report = await Worker(kv, flows).check()
-    assert (report.ok, sorted(one.id for one in report.breaches)) == (True, ["arguments", "result"])
-    report = await Worker(kv, flows, strict=True).check()
-    assert {one.id: one.kind for one in report.problems} == {"arguments": "pause", "result": "pause"}
-    mended = await Worker(kv, [fetching(PRICE, Decimal, [], [], name="result")], strict=True).check()
-    assert (mended.checked, mended.problems, mended.breaches) == (1, [], [])
+    report = await Worker(kv, flows, strict=False).check()
+    assert (report.ok, [one.id for one in report.breaches]) == (True, ["arguments"])
+    assert {one.id: one.kind for one in (await Worker(kv, flows).check()).problems} == {"arguments": "pause"}
 
 
-@simulated
-async def test_strict_belongs_to_one_workflow_and_not_to_its_steps(cluster, kv, runs):
+@pytest.mark.parametrize(
+    ("default", "outcomes"), [(None, [RunPaused, dict, RunPaused]), (False, [RunPaused, dict, dict])]
+)
+def test_a_workflows_option_overrides_its_workers(default, outcomes):
     @step
     async def load():
-        return PRICE
+        return VOTE
 
     async def flow():
         return await load()
 
-    async with Worker(kv, [workflow(flow, name="strict", strict=True), workflow(flow, name="lenient")]):
-        started = [await runs.start(name) for name in ("strict", "lenient", "strict")]
-        results = await asyncio.gather(*map(runs.result, started), return_exceptions=True)
-    assert [type(one) for one in results] == [RunPaused, str, RunPaused]
+    async def main(cluster, kv, runs):
+        flows = [workflow(flow, name=str(one), strict=one) for one in (True, False, None)]
+        async with Worker(kv, flows, strict=default):
+            started = [await runs.start(one) for one in flows]
+            results = await asyncio.gather(*map(runs.result, started), return_exceptions=True)
+        assert list(map(type, results)) == outcomes
+
+    simulated(main)()
+
+
+@simulated
+async def test_a_run_that_an_earlier_release_began_is_checked_only_on_request(cluster, kv, runs):
+    @step
+    async def load(key) -> dict:
+        return {"price": PRICE, "vote": VOTE}
+
+    @workflow
+    async def flow():
+        await use(uuid4())
+        await wait_signal("go")
+        return await load(threading.Lock())
+
+    async with Worker(kv, [flow]):
+        await reach(cluster, runs, await runs.start(flow, id="a"), "waiting")
+    await as_of_0_6(kv, "a")
+    report = await Worker(kv, [flow]).check()
+    assert (report.ok, ["has other arguments" in one.reason for one in report.breaches]) == (True, [True])
+    assert not (await Worker(kv, [flow], strict=True).check()).ok
+    async with Worker(kv, [flow]):
+        await runs.signal("a", "go")
+        assert await runs.result("a") == {"price": "19.99", "vote": {"by": "a"}}
 
 
 @driven
@@ -500,13 +529,13 @@ async def test_a_run_that_a_breach_has_paused_compensates_when_it_is_cancelled(d
 
     @step
     async def charge() -> dict:
-        return {"id": "c1", "price": PRICE}
+        return {"id": "c1", "vote": VOTE}
 
     @step
     async def do(what: str) -> None:
         effects.append(what)
 
-    @workflow(strict=True)
+    @workflow
     async def order() -> None:
         compensate(do, "release")
         compensate(do, f"refund {(await charge())['id']}")

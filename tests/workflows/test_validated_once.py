@@ -903,9 +903,9 @@ def test_a_union_of_one_generic_class_keeps_its_type_arguments():
             assert state(arrived) == state(box(item))
 
 
-def test_a_fold_does_not_change_what_arrives_without_a_hint():
+def test_a_fold_arrives_without_a_hint_too():
     for hinted, unhinted in routes((REPEATED, REPEATED), tuple[datetime | None, Any]):
-        assert (hinted.fold, unhinted) == (1, "2027-10-31T02:30:00")
+        assert (hinted.fold, unhinted.fold, unhinted) == (1, 1, REPEATED)
 
 
 def test_an_ordered_dict_keeps_its_order_under_a_plain_hint():

@@ -56,7 +56,11 @@ log = logging.getLogger("kvstore.workflows.worker")
 )
 @click.option("--converter", metavar="MODULE:NAME", help="An object that stores further types in payloads.")
 @click.option("--codec", metavar="MODULE:NAME", help="An object that transforms payloads, for example to encrypt them.")
-@click.option("--strict", is_flag=True, help="Pause a run where a value would change, in all workflows.")
+@click.option(
+    "--strict/--no-strict",
+    default=None,
+    help="Pause a run where a value would change. That is the default, except for runs that release 0.6 began.",
+)
 @click.option("--check", is_flag=True, help="Replay the unfinished runs against this code, change nothing, and exit.")
 @click.option("--debug", is_flag=True, help="For a debugger: interrupt no code, and keep the runs while it blocks.")
 @click.option("--metrics-listen", metavar="HOST:PORT", help="Serve Prometheus metrics, without authentication.")
@@ -74,7 +78,7 @@ def worker(modules: tuple[str, ...], check: bool, metrics_listen: str | None, lo
     SIGTERM or Ctrl-C lets running steps finish, and hands the runs to other workers. A second signal ends the wait.
 
     --check exits with 1 if a run would pause, newly fail, swap results or reject a signal, or lacks its version.
-    It also lists the runs that would pause if they were strict.
+    It also lists the runs that go on unchecked, where a strict run would pause or see another value.
     """
     target = target_of(click.get_current_context())
     if not (check or options["debug"]):  # before the modules load, which may hand the streams to loggers of their own

@@ -17,7 +17,7 @@ _VERDICTS = {
     "missing": "would not run",
     "reject": "would reject a signal",
     "swap": "would swap results",
-    "breach": "would pause if it were strict",
+    "breach": "goes on unchecked",
 }
 
 
@@ -45,5 +45,7 @@ async def check_deployment(kv: Client, worker: Worker[Client], *, as_json: bool)
     if not report.ok:
         raise failure.CommandFailed("CHECK_FAILED", f"{report.problem_count:,} of {checked} cannot continue")
     if not as_json:
-        strictly = f", but {len(report.breaches):,} would pause with --strict" if report.breaches else ""
+        strictly = (
+            f", but {len(report.breaches):,} would differ or pause as new, strict runs" if report.breaches else ""
+        )
         click.echo(f"checked {checked}: no problems{strictly}")

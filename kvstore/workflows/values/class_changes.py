@@ -26,6 +26,13 @@ class Renamed(LosesFields):
         )
 
 
+class LostMember(LosesFields):
+    """An enum no longer has the member that was stored. Its value may now be that of another."""
+
+    def __init__(self, kind: type, name: str) -> None:
+        super().__init__(f"{kind.__name__} has lost the member `{name}`. Restore it, if only as an alias")
+
+
 def check_layout(name: str, keys: Collection[Any], records: tuple[type, ...]) -> None:
     """For the class of this name, which had these keys. Raises Renamed."""
     if len(own := [one for one in records if one.__name__ == name]) == 1:

@@ -23,6 +23,7 @@ SCALARS = frozenset({type(None), bool, int, float, str, bytes})
 STANDARD: dict[str, Any] = {  # the classes that a note may name without a hint
     kind.__name__: kind for kind in (tuple, set, frozenset, bytearray, datetime, date, time, timedelta, Decimal, UUID)
 }
+SECRETS = frozenset({"Secret", "SecretBytes", "SecretStr"})  # of pydantic
 HOOKS = ("__post_init__", "__attrs_post_init__")
 _DECODED = (*SCALARS, list, dict)
 _CONTAINERS = (list, tuple, set, frozenset, dict)
@@ -51,6 +52,7 @@ class Shape(NamedTuple):
     active: bool  # decoding it may run hooks, validators or default factories
     converts: bool  # see `converts`
     named: dict[str, Any]  # the hints that it mentions, by the names of their classes
+    labelled: bool  # it mentions an enum or a named tuple, whose stored form has no names
 
     @property
     def has_clocks(self) -> bool:
@@ -59,6 +61,10 @@ class Shape(NamedTuple):
     @property
     def has_subclasses(self) -> bool:
         return any(map(type.__subclasses__, self.records))
+
+
+def per_class[T](function: abc.Callable[[Any], T]) -> abc.Callable[[Any], T]:
+    return functools.lru_cache(1024)(function)
 
 
 def signature(function: abc.Callable[..., Any], *, follow_wrapped: bool = True) -> inspect.Signature:
@@ -139,6 +145,7 @@ def is_abstract(kind: type) -> bool:
     return isinstance(kind, ABCMeta) or any(is_record(one) or is_abstract(one) for one in derived)
 
 
+@per_class
 def declares_fields(kind: type) -> bool:
     """Whether this is a dataclass, a named tuple, or a class of attrs, pydantic or msgspec."""
     return any(hasattr(kind, name) for name in _DECLARATIONS)
@@ -149,8 +156,29 @@ def package_of(kind: type) -> str:
 
 
 def has_fields(kind: Any) -> bool:
-    named_tuple = isinstance(kind, type) and issubclass(kind, tuple) and hasattr(kind, "_fields")
-    return is_record(kind) or named_tuple or (isinstance(kind, type) and hasattr(kind, "__required_keys__"))
+    return isinstance(kind, type) and _has_fields(kind)
+
+
+@functools.lru_cache(1024)
+def _has_fields(kind: type) -> bool:
+    return is_record(kind) or is_named_tuple(kind) or is_typed_dict(kind)
+
+
+def is_named_tuple(kind: Any) -> bool:
+    return isinstance(kind, type) and issubclass(kind, tuple) and hasattr(kind, "_fields")
+
+
+def is_typed_dict(kind: Any) -> bool:
+    return hasattr(kind, "__required_keys__")
+
+
+def is_labelled(kind: Any) -> bool:
+    return isinstance(kind, enum.EnumType) or is_named_tuple(kind)
+
+
+@per_class
+def is_secret(kind: type) -> bool:
+    return any(one.__name__ in SECRETS and package_of(one) == "pydantic" for one in kind.__mro__)
 
 
 def is_union(hint: Any) -> bool:
@@ -267,11 +295,48 @@ def within(kind: Any) -> dict[str, Any]:
     return found
 
 
+def reaches(hint: Any, test: abc.Callable[[Any], bool]) -> bool:
+    """Whether the hint mentions such a class at any depth, even within a model. False if it cannot be resolved."""
+    try:
+        return _reaches(hint, test)
+    except TypeError:  # Annotated with metadata that cannot be hashed
+        return _reaches.__wrapped__(hint, test)
+    except NameError:
+        return False
+
+
+@functools.lru_cache(1024)
+def _reaches(root: Any, test: abc.Callable[[Any], bool]) -> bool:
+    reached = [root]
+    for hint in reached:
+        for kind in map(class_of, shape(hint).named.values()):
+            if test(kind):
+                return True
+        for model in filter(is_model, shape(hint).records):
+            declared = list(fields(model).values())
+            if private := getattr(model, "__private_attributes__", ()):
+                with suppress(NameError):
+                    declared += [one for name, one in typing.get_type_hints(model).items() if name in private]
+            reached += [one for one in declared if one not in reached]
+    return False
+
+
 def is_plain(value: Any) -> bool:
     """Whether it arrives as it is without a hint."""
-    if type(value) is dict:
-        return all(map(is_plain, value)) and all(map(is_plain, value.values()))
-    return all(map(is_plain, value)) if type(value) is list else type(value) in SCALARS
+    if (kind := type(value)) is dict:
+        if not SCALARS.issuperset(map(type, value)):
+            return False
+        value = value.values()
+    elif kind is not list:
+        return kind in SCALARS
+    return SCALARS.issuperset(map(type, value)) or all(map(is_plain, value))
+
+
+def is_standard(value: Any) -> bool:
+    """Whether it consists only of plain data and standard classes."""
+    if (kind := type(value)) in _CONTAINERS:
+        return all(map(is_standard, value.items() if kind is dict else value))
+    return kind in SCALARS or kind in STANDARD.values()
 
 
 def is_named(value: Any, hint: Any) -> bool:
@@ -377,6 +442,7 @@ def _shape(root: Any) -> Shape:
         any(map(is_active, records)),
         any(map(converts, records)),
         named,
+        any(is_labelled(class_of(hint)) for hint in seen),
     )
 
 

@@ -3,11 +3,12 @@
 import dataclasses
 import functools
 import inspect
+import operator
 import sys
 from collections import Counter, OrderedDict, defaultdict
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager, suppress
-from typing import Annotated, Any
+from typing import Annotated, Any, get_args
 
 import msgspec
 
@@ -21,6 +22,7 @@ EXTRAS = "__pydantic_extra__"  # in the state: the extras that are named like fi
 TYPED_EXTRAS = "typed extras"  # likewise those whose classes no hint names. Without it, they arrive as plain values
 FACTORIES: dict[str, Any] = {kind.__name__: kind for kind in (list, dict, set, int, float, str, bool, Counter)}
 _CACHED_HASH = "_attrs_cached_hash"  # differs between processes
+_ACCESSORS = frozenset({"__deepcopy__", "__getattribute__", "__new__", "__slots__"})
 
 
 class ClassLayout:
@@ -42,6 +44,32 @@ class ClassLayout:
         self.has_code = hints.has_hooks(kind) or hints.has_own_init(kind)
         self.overriding = next((one.__name__ for one in kind.__mro__ if _overrides(one, names)), "")
         self._caches_hash = _CACHED_HASH in getattr(getattr(kind.__hash__, "__code__", None), "co_names", ())
+        own = (one for one in kind.__mro__ if hints.package_of(one) not in ("pydantic", "builtins", "typing"))
+        custom = any(not _ACCESSORS.isdisjoint(vars(one)) for one in own)
+        # A model whose instances are no more than their `__dict__` and the names of the fields that were set.
+        self.simple = self.base_model and not (self.root or self.private or self.allows_extras or custom)
+        self._names = list(names)
+
+    @functools.cached_property
+    def scalars(self) -> list[frozenset[type]]:
+        """For each field, the scalar classes that its hint names."""
+        members = (get_args(one) if hints.is_union(one) else (one,) for one in hints.fields(self.kind).values())
+        return [frozenset(one for one in each if type(one) is type) & hints.SCALARS for each in members]
+
+    def is_flat(self, values: Any) -> bool:
+        """Whether these are all fields of a simple model, in order, and each has a scalar that its hint names."""
+        if not (self.simple and type(values) is dict and list(values) == self._names):
+            return False
+        return all(map(operator.contains, self.scalars, map(type, values.values())))
+
+    def from_all(self, values: dict[str, Any], given: set[str]) -> Any:
+        """An instance of a simple model, which keeps both arguments."""
+        record, store = object.__new__(self.kind), object.__setattr__
+        store(record, "__dict__", values)
+        store(record, "__pydantic_fields_set__", given)
+        store(record, "__pydantic_extra__", None)
+        store(record, "__pydantic_private__", None)
+        return record
 
     def fields_of(self, record: Any) -> dict[str, Any]:
         """Those that are stored."""

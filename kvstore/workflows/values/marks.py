@@ -17,6 +17,7 @@ from kvstore.workflows.values.payload import Payloads, Written
 
 PREFIX = b"\xc1c"
 _HAS_RUN = "The step is not repeated, so if no hint fits what it returned, turn `strict` off to accept the change"
+_FROM_NOW_ON = "A new run gets a standard class as it was returned, and pauses at any other"
 
 
 def make(written: Written, payloads: Payloads) -> bytes:
@@ -27,6 +28,7 @@ def check(mark: bytes, value: Any, payloads: Payloads) -> None:
     """Report the breach, unless the value is the one that the step returned."""
     breach, fingerprint = msgpack.decode(payloads.open(mark[len(PREFIX) :]), type=tuple[Breach, bytes])
     with suppress(RecursionError):
-        if differences.fingerprint(value, payloads.converter) == fingerprint:
+        if fingerprint in (differences.fingerprint(value, payloads.converter, bases=one) for one in (False, True)):
             return
-    payloads.checks.report(breach._replace(remedy=f"{breach.remedy}. {_HAS_RUN}") if payloads.checks.strict else breach)
+    checks = payloads.checks
+    checks.report(breach._replace(remedy=f"{breach.remedy}. {_HAS_RUN}" if checks.strict else _FROM_NOW_ON))

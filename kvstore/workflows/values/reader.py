@@ -4,6 +4,7 @@ Invariant: a value is validated once. An instance that was stored whole is only 
            validated, and the reader reports that, so that the outcome can be stored.
 Invariant: a stored class name only chooses among the classes that the hint lists, their loaded subclasses, and a few
            standard ones.
+Invariant: only the notes of release 0.7.0 and later override a hint, so earlier payloads are read as they were.
 """
 
 import dataclasses
@@ -11,25 +12,42 @@ import enum
 import functools
 import inspect
 import itertools
+import operator
 import re
-from collections import abc, defaultdict, deque
+from collections import Counter, OrderedDict, abc, defaultdict, deque
 from contextlib import suppress
 from datetime import datetime, time
 from decimal import Decimal
-from typing import Any, get_args
+from typing import Annotated, Any, get_args, get_origin
 from zoneinfo import ZoneInfo
 
 import msgspec
 
 from kvstore.runs.envelope import Note
 from kvstore.workflows.values import hints, instances, snapshots
-from kvstore.workflows.values.class_changes import LosesFields, Renamed, check_layout, report_dropped
+from kvstore.workflows.values.checks import Breach, notice, notice_restored
+from kvstore.workflows.values.class_changes import LosesFields, LostMember, Renamed, check_layout, report_dropped
 from kvstore.workflows.values.hints import Converter
 from kvstore.workflows.values.instances import ClassLayout, plan_of
 from kvstore.workflows.values.unstored import Unstored
 
 TYPE_KEY = "$type"  # in JSON input: the name of a union's member
+RETYPE = "Make its type hint name the classes that it has, or add a converter"
 _NO_NOTE = Note()
+_BY_HINT: Any = object()
+_OPEN = (Any, object, abc.Hashable)
+_MAPPINGS = (dict, frozendict, abc.Mapping, abc.MutableMapping)
+_SETS = (set, abc.Set, abc.MutableSet)
+_ARRAYS = (list, tuple, frozenset, abc.Sequence, abc.MutableSequence, abc.Collection, abc.Iterable, *_SETS)
+_SINGLES = (*hints.SCALARS, *(one for one in hints.STANDARD.values() if one not in _ARRAYS))
+
+
+class Keep(enum.Enum):
+    """When a value keeps its standard class although its hint names another."""
+
+    NEVER = enum.auto()  # the reader has asked for a type
+    IF_IT_FITS = enum.auto()  # the hint selects among signals
+    ALWAYS = enum.auto()
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -47,9 +65,15 @@ def _note(node: Any) -> Note:
 
 
 class Reader:
-    """For `whole` and `clocks`, see `payload.Node`, and for `noted`, `Payloads`."""
+    """For `whole` and `clocks`, see `payload.Node`, and for `noted`, `Payloads`.
 
-    def __init__(self, converter: Converter | None, *, whole: bool, clocks: bool, noted: bool) -> None:
+    Without `keep`, it ignores the notes that are new in release 0.7.0.
+    """
+
+    def __init__(
+        self, converter: Converter | None, *, whole: bool, clocks: bool, noted: bool, keep: Keep | None
+    ) -> None:
+        self._keep = keep
         self.validated = False  # another reading may give another value, for example because validators have run
         self._converter = converter
         self._whole = whole
@@ -61,10 +85,20 @@ class Reader:
     def read(self, node: Any, hint: Any) -> Any:
         if type(node) is hint and hint in hints.SCALARS:
             return node
+        if type(node) is Noted and node.note.whole and (record := _flat_record(node, hint)) is not None:
+            return record
+        rebuilds: object = False
+        if self._keep and _overrides_hints(node):
+            if (value := self._with_own_class(node, hint)) is not _BY_HINT:
+                return value
+            kind = hints.class_of(hint)
+            rebuilds = hints.is_union(hints.bare(hint)) or hints.has_fields(kind) or isinstance(kind, enum.EnumType)
         if self._clocks and hint in (datetime, time):
             return _adjusted(msgspec.convert(unwrap(node), hint), _note(node))
         shape = hints.shape(hint)
-        rebuilds = self._whole and shape.records and (shape.active or self._enclosing or shape.has_subclasses)
+        rebuilds = rebuilds or (
+            self._whole and shape.records and (shape.active or self._enclosing or shape.has_subclasses)
+        )
         if shape.native and not (rebuilds or (self._noted and shape.converts) or (self._clocks and shape.has_clocks)):
             self.validated |= shape.active
             return msgspec.convert(_strip(node, shape.records), hint, builtin_types=(bytes, bytearray))
@@ -76,7 +110,7 @@ class Reader:
         if hints.has_fields(kind):
             return self._record(node, hint)
         if isinstance(kind, enum.EnumType):
-            return _member(kind, _strip(node))
+            return _member(kind, _strip(node), _note(node) if self._keep else _NO_NOTE)
         in_model = any(plan.model for plan in self._enclosing)  # pydantic reads the classes that nothing else knows
         if shape.problem and not in_model:
             raise TypeError(shape.problem)
@@ -84,12 +118,48 @@ class Reader:
             return self._collection(value, kind, get_args(hint))
         if self._converter is not None and self._converter.handles(kind):
             return self._converter.decode(kind, _strip(node))
-        if not in_model:
+        if not (in_model or hints.is_secret(kind)):
             raise TypeError(f"{kind.__name__} needs a converter")
         value, setting = self._as_stored(value, tuple.__class_getitem__(get_args(hint))), _note(node).setting
         if setting is not None:
             value = deque(value, setting) if isinstance(value, list) else re.compile(value, setting)
         return instances.validate(value, hint)
+
+    def _with_own_class(self, node: Any, hint: Any) -> Any:
+        """A standard value or a container, under a hint that is open or standard too. Otherwise `_BY_HINT`."""
+        kind, note, value = hints.class_of(hint), _note(node), unwrap(node)
+        is_open = kind in _OPEN
+        if is_open and note.base and note.base != note.classes[0]:
+            notice(Breach("", f"changes: {note.classes[0]} has no hint, and arrives as {note.base}", RETYPE))
+        if not isinstance(value, dict | list | tuple):
+            own = hints.STANDARD.get(note.base)
+            if own is None or own is kind or not (is_open or (kind in _SINGLES and self._keep is not Keep.NEVER)):
+                return _BY_HINT
+            if self._keep is Keep.IF_IT_FITS:
+                msgspec.convert(value, hint, builtin_types=(bytes, bytearray))
+            if type(value) is not own:
+                notice_restored()
+            return _adjusted(msgspec.convert(value, own), note)
+        if not (is_open or kind in (_MAPPINGS if isinstance(value, dict) else _ARRAYS)):
+            return _BY_HINT
+        if get_origin(hint) is Annotated and (shape := hints.shape(hint)).native and not shape.active:
+            msgspec.convert(_strip(node), hint, builtin_types=(bytes, bytearray))  # for its constraints
+        arguments, keeps = get_args(hints.bare(hint)), is_open or self._keep is not Keep.NEVER
+        if isinstance(value, dict):
+            items = self._collection(value, dict, arguments or (Any, Any))
+            if note.base in ("", "dict") or not (keeps or (kind is frozendict) == (note.base == "frozendict")):
+                return frozendict(items) if kind is frozendict else items
+            notice_restored()
+            if note.base == "defaultdict":
+                return defaultdict(instances.FACTORIES[note.factory], items)
+            return {"Counter": Counter, "OrderedDict": OrderedDict, "frozendict": frozendict}[note.base](items)
+        hinted = kind if kind in (tuple, frozenset) else set if kind in _SETS else type(value)
+        own = hints.STANDARD.get(note.base, hinted)
+        if not (keeps or issubclass(own, kind)):
+            own = hinted
+        if own is not hinted:
+            notice_restored()
+        return own(self._collection(value, tuple if kind is tuple else list, arguments or (Any, ...)))
 
     def _as_stored(self, node: Any, hint: Any) -> Any:
         """The value with the classes that it had, as far as they are standard or the hint mentions them."""
@@ -122,6 +192,15 @@ class Reader:
     def _record(self, node: Any, hint: Any) -> Any:
         hint = self._own_class(note := _note(node), hint)
         plan = plan_of(hints.class_of(hint))
+        if plan.has_code and self._keep not in (None, Keep.NEVER):  # that code relies on the hints of the fields
+            keep, self._keep = self._keep, Keep.NEVER
+            try:
+                return self._instance(node, hint, plan, note)
+            finally:
+                self._keep = keep
+        return self._instance(node, hint, plan, note)
+
+    def _instance(self, node: Any, hint: Any, plan: ClassLayout, note: Note) -> Any:
         if not plan.root:
             _check_subclass(node, (plan.kind,))
         if note.whole and (_is_instance(note, plan.kind) or self._was_renamed(node, plan)):
@@ -133,7 +212,11 @@ class Reader:
             self.validated = True
             _keep_unset(node, model := instances.validate(self._unvalidated(unwrap(node), plan.kind), hint))
             return model
-        stored = _by_field(node, plan)[0]
+        stored, others = _by_field(node, plan)
+        if self._keep and note.fields and issubclass(plan.kind, tuple):
+            stored = _by_name(node, stored, plan)
+        elif self._keep and others and plan.struct and plan.struct.forbid_unknown_fields:
+            raise ValueError(f"Object contains unknown field `{next(iter(others))}`")
         if hints.is_record(plan.kind):
             _check_layout(node, (plan.kind,))
             self.validated |= hints.is_active(plan.kind)
@@ -209,6 +292,9 @@ class Reader:
         """Data for the model to validate. The instances within it are rebuilt, so that pydantic leaves them alone."""
         if isinstance(node, Noted) and (hint := self._hint_among(hints.within(model), node)) is not None:
             return self.read(node, hint)
+        if self._keep and type(node) is Noted and (own := hints.STANDARD.get(node.note.base)) in _SINGLES:
+            notice_restored()
+            return self.read(node, own)
         if isinstance(value := unwrap(node), dict):
             return {_strip(key): self._unvalidated(one, model) for key, one in value.items()}
         return [self._unvalidated(one, model) for one in value] if isinstance(value, list) else value
@@ -380,8 +466,57 @@ def _adjusted(value: datetime | time, note: Note) -> datetime | time:
     return value.replace(tzinfo=ZoneInfo(note.zone) if note.zone else value.tzinfo, fold=note.fold)
 
 
-def _member(kind: Any, stored: Any) -> Any:
-    """msgspec reads only the enums whose values are all strings or all integers."""
+def _flat_record(node: Noted, hint: Any) -> Any:
+    """A simple model whose class has not changed, and whose fields are all scalars. Otherwise None."""
+    note, values = node.note, node.value
+    if isinstance(hint, type) and hints.is_record_class(hint) and note.classes[0] == hint.__name__:
+        plan = plan_of(hint)
+        if not (note.state or note.remade or note.loose) and plan.is_flat(values):
+            return plan.from_all(values.copy(), values.keys() - note.unset)
+    return None
+
+
+def _overrides_hints(node: Any) -> bool:
+    """Whether a part has a note that counts for more than its hint."""
+    if type(node) is Noted:
+        if (note := node.note).base or note.member or note.fields or note.root is not None:
+            return True
+        node = node.value
+    if type(node) is dict:
+        return _overrides_hints([*node, *node.values()])
+    return (
+        type(node) in (list, tuple)
+        and not hints.SCALARS.issuperset(map(type, node))
+        and any(map(_overrides_hints, node))
+    )
+
+
+def _by_name(node: Noted, by_position: dict[str, Any], plan: ClassLayout) -> dict[str, Any]:
+    """The items of a named tuple. A sender's own class, with other names, is read by position."""
+    stored = dict(zip(node.note.fields, node.value, strict=True))
+    if lost := [name for name in stored if name not in plan.keys]:
+        if node.note.classes[0] != plan.kind.__name__ and len(lost) == len(stored):
+            return by_position
+        if gained := [name for name in plan.keys if name not in stored]:
+            raise Renamed(plan, lost[0], gained[0])
+        report_dropped(plan.kind.__name__, lost[0])
+    if list(stored) != list(by_position):
+        notice_restored()
+    return stored
+
+
+def _member(kind: Any, stored: Any, note: Note) -> Any:
+    """By its name, unless it belongs to a sender's own class that has other names."""
+    if note.member:
+        names = note.member.split("|") if issubclass(kind, enum.Flag) else [note.member]
+        if not (lost := [name for name in names if name not in kind.__members__]):
+            member = functools.reduce(operator.or_, map(kind.__members__.get, names))
+            if member.value != stored and msgspec.msgpack.encode(member) != msgspec.msgpack.encode(stored):
+                notice_restored()
+            return member
+        if note.classes[0] == kind.__name__ and lost[0].isidentifier():  # a flag's other bits have no name
+            raise LostMember(kind, lost[0])
+    # msgspec reads only the enums whose values are all strings or all integers.
     for member in kind:
         with suppress(TypeError):
             if msgspec.msgpack.decode(msgspec.msgpack.encode(member)) == stored:

@@ -24,7 +24,7 @@ from zoneinfo import ZoneInfo
 
 import msgspec
 
-from kvstore.workflows.values.hints import declares_fields, package_of
+from kvstore.workflows.values.hints import declares_fields, is_secret, package_of
 from kvstore.workflows.values.unstored import Unstored
 
 DEPTH_MAX = 16
@@ -170,6 +170,7 @@ class Writer:
         self._packages = packages
         self._path: list[int] = []
         self._lost = 0
+        self.secrets: list[Any] | None = None  # those that it has stored. None if it must store none
 
     def part(self, value: Any, what: str) -> Any:
         """Never raises. `what` names the value in the error if the workflow later uses a missing part."""
@@ -219,8 +220,10 @@ class Writer:
             return [kind.__name__, keys, self._write(list(value.values()), what)]
         if (name := f"{package_of(kind)}.{kind.__name__}") in _KNOWN:
             return self._whole(name, _KNOWN[name][0](value), what)
-        if kind is Unstored:
+        if kind is Unstored or (is_secret(kind) and self.secrets is None):
             return self._unstored(what)
+        if is_secret(kind) and self.secrets is not None:
+            self.secrets.append(value)
         if issubclass(kind, BaseException):
             return self.exception(value, what)
         if isinstance(value, type) and issubclass(value, BaseException):

@@ -4,7 +4,7 @@ import enum
 import functools
 import re
 import sys
-from collections import defaultdict, deque
+from collections import Counter, OrderedDict, defaultdict, deque
 from contextlib import suppress
 from datetime import UTC, date, datetime, time, timedelta
 from decimal import Decimal
@@ -25,6 +25,8 @@ from kvstore.workflows.values.instances import ClassLayout
 STATE_BYTES_MAX = 64 * 1024  # in one payload. Further state is made again by its classes
 _LEAVES = frozenset({datetime, date, time, timedelta, Decimal, bytearray, memoryview, msgspec.msgpack.Ext})
 _COLLECTIONS = (list, tuple, set, frozenset)
+_SCALAR_BASES = {str: str.__str__, int: int.__int__, float: float.__float__, bytes: bytes.__bytes__}
+_OWN_BASES = frozenset({*hints.STANDARD.values(), Counter, OrderedDict, frozendict})
 _FACTORY_NAMES = {id(kind): name for name, kind in instances.FACTORIES.items()}
 _PARTS = ""  # in `Note.remade`: what the instance's hooks add to nested instances
 
@@ -32,8 +34,9 @@ _PARTS = ""  # in `Note.remade`: what the instance's hooks add to nested instanc
 class _State(snapshots.Writer):
     """Stores what no hint describes, so the data names its classes."""
 
-    def __init__(self) -> None:
+    def __init__(self, secrets: list[Any]) -> None:
         super().__init__(instances.STATE_PACKAGES, STATE_BYTES_MAX, 0)
+        self.secrets = secrets
         self.remade: dict[int, set[str]] = {}  # by the id of each instance that the payload has so far
         self._fields: dict[str, Any] = {}  # of the instance that is being written
 
@@ -63,16 +66,24 @@ class _State(snapshots.Writer):
 
 
 class Writer:
-    """Invariant: values are counted in the order in which `envelope.decode` visits them."""
+    """`typed` notes the names in enums and named tuples, and `bases` the classes that are to arrive under any hint.
 
-    def __init__(self, converter: Converter | None, *, zones: bool, classes: bool) -> None:
+    Invariant: values are counted in the order in which `envelope.decode` visits them.
+    """
+
+    def __init__(
+        self, converter: Converter | None, secrets: list[Any], *, zones: bool, classes: bool, typed: bool, bases: bool
+    ) -> None:
+        self._secrets = secrets  # it appends those that the payload holds
+        self._typed = typed
+        self._bases = bases
         self._converter = converter
         self._zones = zones
         self._classes = classes
         self._notes: dict[int, Note] = {}
         self._count = 0
         self._in_model = False
-        self._state = _State()
+        self._state = _State(secrets)
         self._maker: set[str] = set()  # `remade` of the innermost enclosing instance whose class has code
 
     def write(self, value: object) -> bytes:
@@ -88,25 +99,27 @@ class Writer:
         if kind is LongNumber:
             self._notes[place] = value.note
             return value.value
-        if self._classes and kind not in (list, dict):
-            if hints.is_record_class(kind):
-                return self._record(value, place)
-            setting = value.maxlen if kind is deque else value.flags if kind is re.Pattern else None
-            factory = _FACTORY_NAMES.get(id(value.default_factory), "") if kind is defaultdict else ""
-            self._notes.setdefault(place, Note(_names(kind), setting=setting, factory=factory))
-        if kind is datetime and self._zones and value.tzinfo is not UTC and (offset := value.utcoffset()) is not None:
-            zone = value.tzinfo.key if isinstance(value.tzinfo, ZoneInfo) else None
-            classes = self._notes.get(place, Note()).classes
-            self._notes[place] = Note(classes, offset=offset.total_seconds(), zone=zone or "")
-        elif kind in (datetime, time) and self._zones:
-            key = value.tzinfo.key if isinstance(value.tzinfo, ZoneInfo) else None
-            if key or value.fold:
-                self._notes[place] = Note(_names(kind), zone=key or "", fold=value.fold)
-        if kind in _LEAVES or isinstance(value, UUID):
+        if kind is list and hints.SCALARS.issuperset(map(type, value)):
+            self._count += len(value)
             return value
-        if self._converter is not None and hints.needs_converter(kind) and self._converter.handles(kind):
-            return self._instead(self._converter.encode(value), place)
-        if isinstance(value, dict):
+        if kind is dict and hints.SCALARS.issuperset(map(type, value.values())) and {str}.issuperset(map(type, value)):
+            self._count += 2 * len(value)
+            return value
+        if kind is not list and kind is not dict:
+            if self._classes and hints.is_record_class(kind):
+                return self._record(value, place)
+            if hints.is_secret(kind):
+                self._secrets.append(value)
+            handled = self._converter is not None and hints.needs_converter(kind) and self._converter.handles(kind)
+            if self._classes and place not in self._notes:
+                self._notes[place] = self._note(value, bases=self._bases and not handled)
+            if kind in (datetime, time) and self._zones:
+                self._note_zone(value, place)
+            if kind in _LEAVES or isinstance(value, UUID):
+                return value
+            if handled and self._converter is not None:
+                return self._instead(self._converter.encode(value), place)
+        if isinstance(value, dict) or (kind is frozendict and self._typed):
             items = {self._visit(key): self._visit(one) for key, one in value.items()}
             mixed = len(set(map(type, items))) > 1  # a date, for example, is stored as a string
             if len(set(map(msgspec.msgpack.encode, items)) if mixed else items) != len(value):
@@ -115,6 +128,23 @@ class Writer:
         if isinstance(value, _COLLECTIONS) or (kind is deque and self._in_model):
             return tuple(map(self._visit, value))
         return self._instead(self._simplify(value), place)
+
+    def _note(self, value: Any, *, bases: bool) -> Note:
+        kind: Any = type(value)
+        note = _note_of_class(kind, self._typed, bases)
+        if kind is deque or kind is re.Pattern:
+            return replace(note, setting=value.maxlen if kind is deque else value.flags)
+        if kind is defaultdict and (factory := _FACTORY_NAMES.get(id(value.default_factory))):
+            return replace(note, factory=factory, base=note.base and kind.__name__)
+        return replace(note, member=value._name_ or "") if self._typed and isinstance(value, enum.Enum) else note
+
+    def _note_zone(self, value: datetime | time, place: int) -> None:
+        note = self._notes.get(place, Note())
+        zone = (value.tzinfo.key or "") if isinstance(value.tzinfo, ZoneInfo) else ""
+        if type(value) is datetime and value.tzinfo is not UTC and (offset := value.utcoffset()) is not None:
+            self._notes[place] = replace(note, offset=offset.total_seconds(), zone=zone)
+        elif zone or value.fold:
+            self._notes[place] = replace(note, classes=_names(type(value)), zone=zone, fold=value.fold)
 
     def _instead(self, value: Any, place: int) -> Any:
         """Store the value in the place of the one that it stands for."""
@@ -130,18 +160,25 @@ class Writer:
             return plan.layout(plan.fields_of(value))
         if kind is msgspec.Raw:
             return msgspec.msgpack.decode(value)
+        if hints.is_secret(kind) or (self._in_model and hasattr(value, "get_secret_value")):
+            return value.get_secret_value()  # pydantic would store asterisks
         if self._in_model:
             if kind is re.Pattern:
                 return value.pattern
-            if hasattr(value, "get_secret_value"):  # pydantic would store asterisks
-                return value.get_secret_value()
             if (simple := sys.modules["pydantic_core"].to_jsonable_python(value)) is not value:
                 return simple
+        if self._typed and (base := next((one for one in _SCALAR_BASES if isinstance(value, one)), None)):
+            return _SCALAR_BASES[base](value)  # type: ignore[operator]
         raise TypeError(f"Encoding objects of type {kind.__name__} is unsupported")
 
     def _record(self, record: Any, place: int) -> Any:
         """Stores the instance as it is, so that the reader need not run validators on their own output."""
         plan, outer = instances.plan_of(type(record)), (self._in_model, self._maker)
+        if plan.simple and place not in self._notes and plan.is_flat(values := vars(record)):
+            self._notes[place] = _flat_note(plan, frozenset(record.__pydantic_fields_set__), self._typed)
+            self._state.remade[id(record)] = set()
+            self._count += 2 * len(values)
+            return values
         fields, converted, dumped = plan.fields_of(record), self._notes.pop(place, None), set[str]()
         remade = self._state.remade[id(record)] = set()
         self._in_model |= plan.model
@@ -196,6 +233,7 @@ class Writer:
             loose=tuple(sorted(loose)),
             state=stored,
             remade=tuple(sorted(remade)),
+            typed=self._typed,
         )
 
     def _field(self, model: Any, name: str, value: Any, dumped: set[str]) -> Any:
@@ -213,6 +251,20 @@ class Writer:
 
 
 @functools.lru_cache(1024)
+def _flat_note(plan: ClassLayout, given: frozenset[str], typed: bool) -> Note:
+    unset = tuple(sorted(plan.keys.keys() - given))
+    return Note(_names(plan.kind), unset, whole=True, package=plan.package, overriding=plan.overriding, typed=typed)
+
+
+@functools.lru_cache(1024)
+def _note_of_class(kind: Any, typed: bool, bases: bool) -> Note:
+    derived = (one for one in (UUID, dict, *_COLLECTIONS, *_SCALAR_BASES) if issubclass(kind, one))
+    base = kind if kind in _OWN_BASES else next(derived, None)
+    fields = tuple(kind._fields) if typed and hints.is_named_tuple(kind) else ()
+    return Note(_names(kind), typed=typed, base=base.__name__ if bases and base else "", fields=fields)
+
+
+@hints.per_class
 def _names(kind: type) -> tuple[str, ...]:
     listed = hints.needs_converter if hints.needs_converter(kind) else hints.is_record  # a PosixPath is a Path
     return (kind.__name__, *(base.__name__ for base in kind.__mro__[1:-1] if listed(base)))

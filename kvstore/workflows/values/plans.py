@@ -1,0 +1,102 @@
+"""Tells, by one plan for each hint, whether a value has exactly the hinted classes. Most values have.
+
+Invariant: such a value reads back as it is. It needs no notes of its classes, and no reading to check it.
+"""
+
+import enum
+import functools
+import operator
+from collections.abc import Callable
+from datetime import date, datetime, time, timedelta
+from decimal import Decimal
+from typing import Annotated, Any, Literal, get_args, get_origin
+from uuid import UUID
+
+from kvstore.workflows.values import hints
+from kvstore.workflows.values.instances import plan_of
+
+_LEAVES = hints.SCALARS | {Decimal, UUID, date, datetime, time, timedelta}
+
+type _Plan = frozenset[type] | Callable[[Any], bool]  # the classes that fit, if they have no parts
+
+
+def is_exact(value: Any, hint: Any) -> bool:
+    """False is always safe."""
+    try:
+        return _test(_plan(hint))(value)
+    except AttributeError, NameError, RecursionError, TypeError:  # a field is unset, or the hint is unusable
+        return False
+
+
+def _test(plan: _Plan) -> Callable[[Any], bool]:
+    return (lambda value: type(value) in plan) if isinstance(plan, frozenset) else plan
+
+
+def _test_all(plan: _Plan) -> Callable[[Any], bool]:
+    if isinstance(plan, frozenset):
+        return lambda values: plan.issuperset(map(type, values))
+    return lambda values: all(map(plan, values))
+
+
+@functools.lru_cache(1024, typed=True)
+def _plan(hint: Any) -> _Plan:
+    if get_origin(hint) is Annotated or (not isinstance(hint, type) and get_origin(hint) is None and hint is not None):
+        return frozenset()  # it may have constraints
+    kind, arguments = get_origin(hint) or hint, get_args(hint)
+    if hint is Any:
+        return hints.is_plain
+    if kind is None or kind in _LEAVES or (isinstance(kind, enum.EnumType) and not issubclass(kind, enum.Flag)):
+        return frozenset({type(None) if kind is None else kind})
+    if kind is Literal:
+        return lambda value: type(value) is str and value in arguments
+    if hints.is_union(hint):
+        return _union([_plan(one) for one in arguments if one is not type(None)], type(None) in arguments)
+    if hints.has_fields(kind):
+        fields = functools.cache(functools.partial(_fields, hint))  # later, since the class may refer to itself
+        return lambda value: fields()(value)
+    if kind is tuple and arguments and arguments[-1] is not Ellipsis:
+        each = _test_each(list(map(_plan, arguments)))
+        return lambda value: type(value) is tuple and len(value) == len(arguments) and each(value)
+    if kind not in (list, tuple, set, frozenset, dict):
+        return frozenset()
+    if kind is not list and kind is not tuple:  # only members and keys without parts are certain to stay distinct
+        first = _plan(arguments[0]) if arguments and arguments[0] is not Any else hints.SCALARS
+        items = _test_all(first if isinstance(first, frozenset) else frozenset())
+    else:
+        items = _test_all(_plan(arguments[0] if arguments else Any))
+    if kind is dict:
+        values = _test_all(_plan(arguments[1] if arguments else Any))
+        return lambda value: type(value) is dict and items(value) and values(value.values())
+    return lambda value: type(value) is kind and items(value)
+
+
+def _union(members: list[_Plan], optional: bool) -> _Plan:
+    simple = [one for one in members if isinstance(one, frozenset)]
+    if len(simple) == len(members) and (len(members) == 1 or all(one <= hints.SCALARS for one in simple)):
+        return frozenset({type(None)} if optional else ()).union(*simple)
+    test = _test(members[0] if len(members) == 1 else frozenset())
+    return lambda value: optional if value is None else test(value)
+
+
+def _test_each(plans: list[_Plan]) -> Callable[[Any], bool]:
+    """For one value for each plan."""
+    if all(isinstance(one, frozenset) for one in plans):
+        return lambda values: all(map(operator.contains, plans, map(type, values)))  # type: ignore[arg-type]
+    tests = list(map(_test, plans))
+    return lambda values: all(map(operator.call, tests, values))
+
+
+def _fields(hint: Any) -> Callable[[Any], bool]:
+    layout, declared = plan_of(kind := hints.class_of(hint)), hints.fields(hint)
+    if hints.is_typed_dict(kind):
+        tests = {name: _test(_plan(one)) for name, one in declared.items()}
+        return lambda value: (
+            type(value) is dict
+            and kind.__required_keys__ <= value.keys() <= tests.keys()
+            and all(tests[key](one) for key, one in value.items())
+        )
+    if layout.root or layout.allows_extras or not declared or hints.shape(hint).problem or hints.shape(hint).converts:
+        return lambda value: False
+    each = _test_each([_plan(one) for one in declared.values()])
+    values = operator.attrgetter(*declared, "__class__")  # with a further name, it always returns a tuple
+    return lambda value: type(value) is kind and each(values(value))

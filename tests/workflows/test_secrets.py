@@ -1,0 +1,206 @@
+"""A value that is marked as secret is stored only through a codec."""
+
+from dataclasses import dataclass
+from typing import Any
+
+import pydantic
+import pytest
+from msgspec.structs import replace
+from pydantic import Secret, SecretBytes, SecretStr
+
+from kvstore.runs import control, transitions
+from kvstore.workflows import (
+    CodecRequired,
+    RunPaused,
+    Worker,
+    Workflows,
+    compensate,
+    continue_as_new,
+    current,
+    emit,
+    publish,
+    sleep,
+    step,
+    workflow,
+)
+from kvstore.workflows.testing import step_context
+from kvstore.workflows.values import payload
+from tests.workflows.payloads import Xor, payloads_of_0_6, routes, signature
+from tests.workflows.simulated import simulated
+
+PASSWORD = "hunter2"
+
+
+class Login(pydantic.BaseModel):
+    password: SecretStr
+
+
+class Account(pydantic.BaseModel):
+    user: str = "ada"
+    _token: Any = None
+
+
+class Admin(Account):
+    password: SecretStr
+
+
+@dataclass
+class Wrapper:
+    key: SecretBytes
+
+
+LOGIN = Login(password=PASSWORD)
+HIDING = Account()
+HIDING._token = SecretStr(PASSWORD)
+SECRETS = [
+    (SecretStr(PASSWORD), SecretStr),
+    ([Secret[str](PASSWORD)], list[Secret[str]]),
+    (Wrapper(SecretBytes(PASSWORD.encode())), Wrapper),
+    ({"a": LOGIN}, dict[str, Login]),
+    (Admin(password=PASSWORD), Account),
+    (HIDING, Account),
+]
+
+
+async def is_readable(kv):
+    return any([PASSWORD.encode() in item.value async for item in kv.scan(prefix="")])
+
+
+@pytest.mark.parametrize(("value", "hint"), SECRETS)
+def test_a_secret_needs_a_codec_on_every_route(value, hint):
+    assert list(routes(value, hint)) == [value] * 4
+    one = signature(hint)
+    for write in (payload.encode, one.encode_result, lambda sent: one.encode_arguments([sent])):
+        with pytest.raises(CodecRequired, match="must not be stored without a codec") as refusal:
+            write(value)
+        assert PASSWORD not in str(refusal.value)
+
+
+@simulated
+async def test_a_client_refuses_to_send_one(cluster, kv, runs):
+    @workflow(strict=False)
+    async def flow(login: Login): ...
+
+    for call in (
+        runs.start(flow, LOGIN),
+        runs.start("flow", LOGIN),
+        runs.start(flow, {"password": PASSWORD}),
+        runs.signal("a", "go", LOGIN),
+        runs.schedule("daily", flow, LOGIN, cron="0 0 * * *"),
+    ):
+        with pytest.raises(CodecRequired):
+            await call
+    assert not await is_readable(kv)
+
+
+@pytest.mark.parametrize("how", ["hinted", "unhinted", "publish", "emit", "heartbeat", "result", "child", "caught"])
+def test_a_run_pauses_without_a_rollback_until_it_has_a_codec(how):
+    keys, undone, hint = [], [], Login if how == "hinted" else Account
+
+    @step
+    async def undo() -> None:
+        undone.append(1)
+
+    @step
+    async def act() -> hint:
+        keys.append(current().idempotency_key)
+        if how in ("publish", "emit"):
+            await (publish if how == "publish" else emit)("a", LOGIN)
+        if how == "heartbeat":
+            current().heartbeat(LOGIN)
+        return {"hinted": LOGIN, "unhinted": Admin(password=PASSWORD)}.get(how, Account())
+
+    @workflow
+    async def child(login: Login): ...
+
+    @workflow
+    async def flow() -> Login | None:
+        compensate(undo)
+        await act()
+        try:
+            if how in ("child", "caught"):
+                await (child(LOGIN) if how == "child" else publish("a", LOGIN))
+        except Exception:
+            undone.append(1)
+        return LOGIN if how == "result" else None
+
+    async def main(cluster, kv, runs):
+        async with Worker(kv, [flow, child]):
+            with pytest.raises(RunPaused, match="CodecRequired"):
+                await runs.result(await runs.start(flow, id="a"))
+        assert len(keys) == (how != "hinted")  # a hint tells before the step acts
+        async with Worker(kv, [flow, child], codec=Xor(7)) as worker:
+            await runs.retry("a")
+            await worker.runs.result("a")
+        assert (len(set(keys)), undone, await is_readable(kv)) == (1, [], False)
+
+    simulated(main)()
+
+
+@simulated
+async def test_an_exception_does_not_store_one(cluster, kv, runs):
+    class Token(SecretStr): ...
+
+    class Refused(Exception): ...
+
+    @step(retries=0)
+    async def connect() -> None:
+        (error := Refused(LOGIN)).token = Token(PASSWORD)
+        raise error
+
+    @workflow
+    async def flow() -> bool:
+        try:
+            await connect()
+        except Refused:
+            return True
+
+    async with Worker(kv, [flow]):
+        assert await runs.result(await runs.start(flow))
+    assert not await is_readable(kv)
+
+
+@simulated
+async def test_validation_adds_no_secret_to_those_that_were_sent_as_plain_data(cluster, kv, runs):
+    class Settings(pydantic.BaseModel):
+        password: SecretStr = pydantic.Field(default_factory=lambda: SecretStr(PASSWORD))
+
+    @workflow
+    async def flow(settings: Settings) -> str:
+        await sleep(60)
+        return settings.password.get_secret_value()[0]
+
+    async with Worker(kv, [flow]):
+        assert await runs.result(await runs.start("flow", {"password": "sent"})) == "s"
+        with pytest.raises(RunPaused, match="CodecRequired"):
+            await runs.result(await runs.start("flow", {}))
+    assert not await is_readable(kv)
+
+
+@simulated
+async def test_a_run_that_0_6_has_started_with_one_finishes(cluster, kv, runs):
+    @step
+    async def refresh(login: Login) -> Login:
+        return login
+
+    @workflow
+    async def child(login: Login) -> Login:
+        return await refresh(login)
+
+    @workflow
+    async def flow(login: Login, again: bool = True) -> Login:
+        if again:
+            await continue_as_new(await refresh(login), False)
+        return await child(login)
+
+    run = transitions.new_run("a", "flow", nonce="a", now=int(kv.time() * 1000))
+    await control.start(kv, replace(run, version=1), flow.signature.encode_arguments([LOGIN], None, payloads_of_0_6()))
+    assert ["without a codec" in one.reason for one in (await Worker(kv, [flow]).check()).breaches] == [True]
+    async with Worker(kv, [flow, child]):
+        assert await Workflows(kv).result("a", type=Login) == LOGIN
+
+
+def test_a_unit_test_of_a_step_needs_no_codec():
+    with step_context() as record:
+        publish("a", LOGIN)
+    assert record.published == {"a": {"password": PASSWORD}}
