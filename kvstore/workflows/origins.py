@@ -62,6 +62,11 @@ def noted_in(run: Run, origin: Origin) -> Run:
     return replace(run, origin=classes, module=module)
 
 
+def moved_to(run: Run, origin: Origin) -> Run:
+    """For a run that gets another version of its workflow, which may be defined in another module."""
+    return replace(run, module=_split(origin)[1]) if run.module else run
+
+
 def of(run: Run) -> Origin:
     return (*run.origin, _MODULE + run.module) if run.module else run.origin
 
