@@ -108,11 +108,10 @@ def test_a_paused_parent_continues_once_the_child_has_its_own_name(define):
 
 
 @pytest.mark.parametrize("source", [FUNCTION, METHOD])
-def test_a_stub_or_a_moved_workflow_runs_with_a_warning_unless_it_is_strict(define, caplog, source):
+def test_a_stub_or_a_moved_workflow_pauses_unless_strict_is_off(define, source):
     started, served = define("billing", elsewhere=True), define("shipping", source=source)
-    assert outcome(started, [served]) == outcome(started, [served]) == "shipping"
-    assert caplog.text.count("and billing.process both have the workflow name") == 1
-    assert "state name='process' if they are one workflow" in outcome(started, [served], strict=True)
+    assert outcome(started, [served], strict=False) == "shipping"
+    assert "state name='process' if they are one workflow" in outcome(started, [served])
 
 
 @pytest.mark.parametrize("options", [('name="process"', ""), ("", 'name="process"')])
