@@ -9,6 +9,7 @@ import pytest
 from kvstore.client import Invalid, QuotaExceeded, Timeout, Unavailable
 from kvstore.runs import fork
 from kvstore.runs.keys import RunKeys
+from kvstore.runs.limits import CRASHES_MAX
 from kvstore.workflows import (
     Cancelled,
     RunCancelled,
@@ -32,7 +33,7 @@ from kvstore.workflows import (
 from kvstore.workflows.primitives import scheduled_time
 from tests.workflows.payloads import Xor
 from tests.workflows.quotas import fill
-from tests.workflows.simulated import reach, simulated
+from tests.workflows.simulated import reach, serve, simulated
 
 broken: set[str] = set()
 done: list[str] = []
@@ -653,3 +654,30 @@ async def test_a_step_that_was_awaited_after_its_timeout_runs_again_without_that
         assert not await runs.result(await runs.start(hurried, id="r"))
         broken.clear()
         assert await forked(runs, "r", "slow") == (True, "")
+
+
+@simulated
+async def test_a_source_whose_workers_died_in_a_compensation_is_refused(cluster, kv, runs):
+    entered = asyncio.Queue()
+
+    @step
+    async def refund():
+        entered.put_nowait(None)
+        await asyncio.Event().wait()
+
+    @workflow
+    async def order():
+        await a()
+        compensate(refund)
+        await b()
+
+    broken.add("b")
+    await runs.start(order, id="r")
+    for _ in range(CRASHES_MAX):
+        worker = cluster.spawn(serve, cluster, order)
+        await entered.get()
+        await cluster.kill(worker)
+    cluster.spawn(serve, cluster, order)
+    await reach(cluster, runs, "r", "paused")
+    with pytest.raises(RunConflict, match="may have been interrupted"):
+        await runs.fork("r", from_step="b")
