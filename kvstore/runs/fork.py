@@ -252,7 +252,7 @@ def _new_run(source: Run, contents: Contents, fork: Fork, nonce: str, now: int) 
     # As in a retry, the code's clock goes on from the same beginning, and the timeout starts again.
     began = max(source.continued_at or source.created_at, source.timeout_from or 0)
     inherited = {"tags": source.tags, "priority": source.priority, "noted": source.noted}
-    run = replace(run, origin=source.origin, module=source.module)
+    run = replace(run, origin=source.origin, module=source.module, pinned=source.pinned and version == source.version)
     return replace(run, forked_from=source.id, continued_at=began, retried_at=now, **inherited)
 
 

@@ -12,7 +12,7 @@ from kvstore.client import Compare, Delete, Item
 from kvstore.runs import generations, store, transitions
 from kvstore.runs.keys import prefix_end
 from kvstore.runs.records import Entry
-from kvstore.workflows import logs
+from kvstore.workflows import logs, origins
 from kvstore.workflows.context import digest
 from kvstore.workflows.definitions import Workflow
 from kvstore.workflows.engine.journal import Journal, Lost
@@ -32,7 +32,7 @@ def next_version(versions: Mapping[int, Workflow[..., Any]], current: int, argum
     return current
 
 
-async def continue_run(journal: Journal, arguments: bytes, version: int, unseen: Sequence[Entry]) -> None:
+async def continue_run(journal: Journal, arguments: bytes, to: Workflow[..., Any], unseen: Sequence[Entry]) -> None:
     """The signals of the `unseen` entries count as unread, and so pass to the next generation. Raises Lost."""
     run, keys, seen = journal.run, journal.keys, None
     entries = sorted(journal.entries.values(), key=lambda entry: entry.order)
@@ -43,7 +43,8 @@ async def continue_run(journal: Journal, arguments: bytes, version: int, unseen:
     if read := [keys.signal(signal_id) for signal_id in (*(one.id for one in dropped), *consumed)]:
         seen = generations.Seen(await _get(journal, keys.seen) if run.signals_read else None).extended(read)
     nonce = digest(run, "continue")[:24]
-    new = generations.next_generation(run, journal.now(), nonce=nonce, version=version, signals_read=len(read))
+    new = generations.next_generation(run, journal.now(), nonce=nonce, version=to.version, signals_read=len(read))
+    new = origins.moved_to(new, to.origin)
     await journal.leave(generations.continue_run(run, new, journal.input, arguments, seen), "pending", nonce)
     logs.signals_unread(run, "continued as new", dropped)
 
