@@ -45,6 +45,7 @@ class Definition(Record, frozen=True):
     origin: tuple[str, ...] = ()  # see kvstore.workflows.origins
     noted: bool = False
     written: str = ""  # the caller's expression, if `cron` is its classic form
+    pinned: bool = False  # see Run
 
     def ticks(self) -> Schedule:
         """Raises Invalid, also if this machine lacks the time zone."""
@@ -65,7 +66,8 @@ class Definition(Record, frozen=True):
             raise Invalid(f"the cron expression {self.cron!r} matches no future time")
         if self.timezone not in portable_zones():
             raise Invalid(f"only some machines know the time zone {self.timezone!r}: use a name such as 'Europe/Paris'")
-        return self if ticks.expression == self.cron else replace(self, cron=ticks.expression, written=self.cron)
+        written = "" if ticks.expression == self.cron else self.cron
+        return replace(self, cron=ticks.expression, written=written, pinned=bool(self.origin))
 
 
 class StoredSchedule(Record, frozen=True):

@@ -3,8 +3,9 @@
 An origin is the names of a method's class and its bases, followed by the module that defines the function. A workflow
 that states its `name=` has none, and neither has a run that is started by name: they match every origin.
 
-Another module alone proves nothing, since the workflow may have moved, or the starter may declare a stub. It is
-another workflow for certain only if this process has loaded both.
+Another module may also mean that the workflow has moved, or that the starter declares a stub: those state `name=`.
+Earlier releases allowed them without it. A run that is not `pinned` is therefore refused only if the other workflow is
+certain, because this process has loaded both.
 
 Invariant: records keep the classes apart from the module.
 """
@@ -59,7 +60,7 @@ def classes(origin: Origin) -> Origin:
 
 def noted_in(run: Run, origin: Origin) -> Run:
     classes, module = _split(origin)
-    return replace(run, origin=classes, module=module)
+    return replace(run, origin=classes, module=module, pinned=bool(module))
 
 
 def moved_to(run: Run, origin: Origin) -> Run:

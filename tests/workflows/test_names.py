@@ -1,21 +1,35 @@
 """A call never runs another function of the same name, and one function may be known under several module names."""
 
+import asyncio
 import importlib
 import runpy
 import sys
 
 import pytest
+from msgspec.structs import replace
 
 from kvstore.runs.records import Run, decode, encode
 from kvstore.runs.transitions import new_run
 from kvstore.workflows import RunPaused, Worker, origins, workflow
-from tests.workflows.simulated import simulated
+from tests.workflows.simulated import reach, simulated
 
 FUNCTION = """
 from kvstore.workflows import continue_as_new, workflow
 
 @workflow({options})
 async def process(again: bool = False) -> str:
+    if again:
+        await continue_as_new()
+    return {result!r}
+"""
+WAITING = """
+from kvstore.workflows import continue_as_new, wait_signal, workflow
+from tests.workflows.simulated import work
+
+@workflow({options})
+async def process(again: bool = False) -> str:
+    await work(0)
+    await wait_signal("go")
     if again:
         await continue_as_new()
     return {result!r}
@@ -108,10 +122,60 @@ def test_a_paused_parent_continues_once_the_child_has_its_own_name(define):
 
 
 @pytest.mark.parametrize("source", [FUNCTION, METHOD])
-def test_a_stub_or_a_moved_workflow_pauses_unless_strict_is_off(define, source):
-    started, served = define("billing", elsewhere=True), define("shipping", source=source)
-    assert outcome(started, [served], strict=False) == "shipping"
-    assert "state name='process' if they are one workflow" in outcome(started, [served])
+@pytest.mark.parametrize("strict", [None, True, False])
+def test_a_namesake_of_a_module_that_is_not_loaded_pauses_whatever_strict_says(define, source, strict):
+    started, served = define("billing", elsewhere=True), define("shipping", f"strict={strict}", source)
+    assert "state name='process' if they are one workflow" in outcome(started, [served], strict=strict)
+
+
+@pytest.mark.parametrize("strict", [None, True, False])
+def test_a_run_that_release_0_6_started_through_a_stub_finishes_unless_it_is_strict(define, monkeypatch, strict):
+    started, served, noted_in = define("billing", elsewhere=True), define("shipping"), origins.noted_in
+    monkeypatch.setattr(origins, "noted_in", lambda *arguments: replace(noted_in(*arguments), pinned=False))
+    assert (outcome(started, [served], strict=strict) == "shipping") == (not strict)
+
+
+@pytest.mark.parametrize("how", ["woken", "continued", "forked", "scheduled", "child"])
+def test_a_run_stays_with_its_module_however_it_goes_on(define, how):
+    async def main(cluster, kv, runs):
+        async with Worker(kv, [shipping]):
+            await runs.start(shipping, how == "continued", id="a")
+            await reach(cluster, runs, "a", "waiting")
+            if how in ("continued", "forked"):
+                await runs.signal("a", "go")
+                await asyncio.sleep(1)
+        if how == "forked":
+            await runs.fork("a", from_step="work")
+        elif how == "scheduled":
+            await runs.schedule("often", shipping, cron="* * * * * *")
+        elif how == "child":
+            await runs.start("parent")
+        else:
+            await runs.signal("a", "go")
+        async with Worker(kv, [billing, parent_of(shipping)], strict=False):
+            await cluster.until(lambda: runs.list(name="process", status="paused"))
+        assert "started for another workflow" in (await runs.list(status="paused"))[0].error.message
+
+    shipping, billing = define("shipping", source=WAITING, elsewhere=True), define("billing", source=WAITING)
+    simulated(main)()
+
+
+def test_a_schedule_and_a_fork_reach_a_version_in_another_module(define):
+    async def main(cluster, kv, runs):
+        async with Worker(kv, [first, second]):
+            await runs.signal(await runs.start(first, id="a"), "go")
+            assert await runs.result("a") == "billing"
+            await runs.schedule("often", first, cron="* * * * * *")
+            await asyncio.sleep(2)
+            for run_id in (
+                (await runs.describe_schedule("often")).last_run,
+                await runs.fork("a", from_step="work", version=2),
+            ):
+                await runs.signal(run_id, "go")
+                assert await runs.result(run_id) == "shipping"
+
+    first, second = define("billing", source=WAITING), define("shipping", "version=2", WAITING)
+    simulated(main)()
 
 
 @pytest.mark.parametrize("options", [('name="process"', ""), ("", 'name="process"')])

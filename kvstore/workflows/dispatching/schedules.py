@@ -104,4 +104,7 @@ def scheduled_run(
             version = accepting if accepting in versions else version
     run = tick_run(schedule.run_id(tick), definition.workflow, version, schedule.seed, tick, now=now)
     run = origins.noted_in(replace(run, noted=definition.noted), definition.origin)
+    if not all(origins.clash(one.name, one.version, one.origin, definition.origin) for one in versions.values()):
+        run = origins.moved_to(run, versions[version].origin)
+    run = replace(run, pinned=definition.pinned)
     return StartOptions(definition.priority, None, definition.tags).apply(run)
