@@ -27,6 +27,7 @@ SECRETS = frozenset({"Secret", "SecretBytes", "SecretStr"})  # of pydantic
 HOOKS = ("__post_init__", "__attrs_post_init__")
 _DECODED = (*SCALARS, list, dict)
 _CONTAINERS = (list, tuple, set, frozenset, dict)
+_STANDARD_SINGLES = SCALARS.union(STANDARD.values()).difference(_CONTAINERS)
 _DECLARATIONS = ("__dataclass_fields__", "__attrs_attrs__", "__pydantic_fields_set__", "__struct_fields__", "_fields")
 _UNIONS = (Union, types.UnionType)
 
@@ -335,8 +336,9 @@ def is_plain(value: Any) -> bool:
 def is_standard(value: Any) -> bool:
     """Whether it consists only of plain data and standard classes."""
     if (kind := type(value)) in _CONTAINERS:
-        return all(map(is_standard, value.items() if kind is dict else value))
-    return kind in SCALARS or kind in STANDARD.values()
+        parts = [*value, *value.values()] if kind is dict else value
+        return _STANDARD_SINGLES.issuperset(map(type, parts)) or all(map(is_standard, parts))
+    return kind in _STANDARD_SINGLES
 
 
 def is_named(value: Any, hint: Any) -> bool:

@@ -22,7 +22,8 @@ EXTRAS = "__pydantic_extra__"  # in the state: the extras that are named like fi
 TYPED_EXTRAS = "typed extras"  # likewise those whose classes no hint names. Without it, they arrive as plain values
 FACTORIES: dict[str, Any] = {kind.__name__: kind for kind in (list, dict, set, int, float, str, bool, Counter)}
 _CACHED_HASH = "_attrs_cached_hash"  # differs between processes
-_ACCESSORS = frozenset({"__deepcopy__", "__getattribute__", "__new__", "__slots__"})
+_COPYING = ("__deepcopy__", "__getstate__", "__reduce__", "__reduce_ex__", "__setstate__")
+_ACCESSORS = frozenset({*_COPYING, "__getattribute__", "__new__", "__slots__"})
 
 
 class ClassLayout:
@@ -48,6 +49,8 @@ class ClassLayout:
         custom = any(not _ACCESSORS.isdisjoint(vars(one)) for one in own)
         # A model whose instances are no more than their `__dict__` and the names of the fields that were set.
         self.simple = self.base_model and not (self.root or self.private or self.allows_extras or custom)
+        # Likewise a dataclass whose instances are no more than their `__dict__`.
+        self.bare = snapshots.native_base(kind) is object and dataclasses.is_dataclass(kind) and not custom
         self._names = list(names)
 
     @functools.cached_property

@@ -83,7 +83,7 @@ class Reader:
         self._packages: dict[str, set[str]] = {}  # those that have loaded a class, by its name
 
     def read(self, node: Any, hint: Any) -> Any:
-        if type(node) is hint and hint in hints.SCALARS:
+        if (hint is Any or type(node) is hint) and type(node) in hints.SCALARS:
             return node
         if type(node) is Noted and node.note.whole and (record := _flat_record(node, hint)) is not None:
             return record
@@ -127,7 +127,7 @@ class Reader:
 
     def _with_own_class(self, node: Any, hint: Any) -> Any:
         """A standard value or a container, under a hint that is open or standard too. Otherwise `_BY_HINT`."""
-        kind, note, value = hints.class_of(hint), _note(node), unwrap(node)
+        kind, note, value = hint if isinstance(hint, type) else hints.class_of(hint), _note(node), unwrap(node)
         is_open = kind in _OPEN
         if is_open and note.base and note.base != note.classes[0]:
             notice(Breach("", f"changes: {note.classes[0]} has no hint, and arrives as {note.base}", RETYPE))
@@ -180,6 +180,8 @@ class Reader:
             raise TypeError(f"{inspect.formatannotation(kind)} is not supported with these constraints")
         if issubclass(kind, abc.Mapping):
             items = _expect(value, dict).items()
+            if arguments[0] in (Any, str) and arguments[1] is Any and {str}.issuperset(map(type, value)):
+                return {key: one if type(one) in hints.SCALARS else self.read(one, Any) for key, one in items}
             return {self.read(key, arguments[0]): self.read(one, arguments[1]) for key, one in items}
         value = _expect(value, list, tuple)
         if kind is tuple and arguments[-1] is not Ellipsis:
@@ -362,6 +364,9 @@ class Reader:
         for name, declared in hints.fields(hint).items():
             if name not in stored:
                 continue
+            if type(stored[name]) is declared and declared in hints.SCALARS and name not in note.remade:
+                found[name] = stored[name]
+                continue
             try:
                 if name in note.loose:
                     found[name] = self._as_stored(stored[name], declared)
@@ -483,12 +488,10 @@ def _overrides_hints(node: Any) -> bool:
             return True
         node = node.value
     if type(node) is dict:
-        return _overrides_hints([*node, *node.values()])
-    return (
-        type(node) in (list, tuple)
-        and not hints.SCALARS.issuperset(map(type, node))
-        and any(map(_overrides_hints, node))
-    )
+        return _overrides_hints([*node.values(), *node])
+    if type(node) not in (list, tuple):
+        return False
+    return any(_overrides_hints(one) for one in node if type(one) not in hints.SCALARS)
 
 
 def _by_name(node: Noted, by_position: dict[str, Any], plan: ClassLayout) -> dict[str, Any]:

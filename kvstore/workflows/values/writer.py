@@ -5,6 +5,7 @@ import functools
 import re
 import sys
 from collections import Counter, OrderedDict, defaultdict, deque
+from collections.abc import Mapping
 from contextlib import suppress
 from datetime import UTC, date, datetime, time, timedelta
 from decimal import Decimal
@@ -102,9 +103,6 @@ class Writer:
         if kind is list and hints.SCALARS.issuperset(map(type, value)):
             self._count += len(value)
             return value
-        if kind is dict and hints.SCALARS.issuperset(map(type, value.values())) and {str}.issuperset(map(type, value)):
-            self._count += 2 * len(value)
-            return value
         if kind is not list and kind is not dict:
             if self._classes and hints.is_record_class(kind):
                 return self._record(value, place)
@@ -120,14 +118,27 @@ class Writer:
             if handled and self._converter is not None:
                 return self._instead(self._converter.encode(value), place)
         if isinstance(value, dict) or (kind is frozendict and self._typed):
+            if {str}.issuperset(map(type, value)):
+                return self._visit_values(value)
             items = {self._visit(key): self._visit(one) for key, one in value.items()}
-            mixed = len(set(map(type, items))) > 1  # a date, for example, is stored as a string
+            kinds = set(map(type, items))
+            mixed = len(kinds) > 1 or tuple in kinds  # a date, for example, is stored as a string
             if len(set(map(msgspec.msgpack.encode, items)) if mixed else items) != len(value):
                 raise ValueError("two keys of a dict have the same stored form")
             return items
         if isinstance(value, _COLLECTIONS) or (kind is deque and self._in_model):
             return tuple(map(self._visit, value))
         return self._instead(self._simplify(value), place)
+
+    def _visit_values(self, value: Mapping[str, Any]) -> dict[str, Any]:
+        items = dict(value.items())
+        for key, one in value.items():
+            if type(one) in hints.SCALARS:
+                self._count += 2
+            else:
+                self._count += 1
+                items[key] = self._visit(one)
+        return items
 
     def _note(self, value: Any, *, bases: bool) -> Note:
         kind: Any = type(value)
