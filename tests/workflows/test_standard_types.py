@@ -40,6 +40,11 @@ class Point(NamedTuple):
     y: Any
 
 
+@dataclasses.dataclass
+class Hidden:
+    _price: Decimal = Decimal(0)
+
+
 def standard(rng, depth, *, hashable=False):
     kinds = [tuple, frozenset] if hashable else [tuple, frozenset, list, set, dict, OrderedDict, frozendict, bytearray]
     if not depth or rng.random() < 0.25:
@@ -78,9 +83,10 @@ def test_random_standard_values_survive_without_hints_and_keep_their_stored_form
             assert payload.decode(signature(Any).encode_result(value, earlier)) == plain
 
 
-def test_keys_that_have_one_stored_form_are_refused():
+@pytest.mark.parametrize("keys", [("1.10", Decimal("1.10")), (("1.10",), (Decimal("1.10"),)), ((), frozenset())])
+def test_keys_that_have_one_stored_form_are_refused(keys):
     with pytest.raises(PayloadError, match="two keys"):
-        payload.encode({"1.10": 1, Decimal("1.10"): 2})
+        payload.encode(dict.fromkeys(keys))
 
 
 @pytest.mark.parametrize("seed", range(2))
@@ -108,6 +114,7 @@ def test_a_value_that_its_plan_accepts_reads_back(seed):
         (Loose({"day": date(2030, 1, 1)}), Loose),
         (Point(1, PRICE), Point),
         (Priced(UUID(int=1)), Priced),
+        (Hidden(PRICE), Hidden),
     ],
 )
 @driven

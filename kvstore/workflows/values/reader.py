@@ -14,6 +14,7 @@ import inspect
 import itertools
 import operator
 import re
+import sys
 from collections import Counter, OrderedDict, abc, defaultdict, deque
 from contextlib import suppress
 from datetime import datetime, time
@@ -131,6 +132,11 @@ class Reader:
         is_open = kind in _OPEN
         if is_open and note.base and note.base != note.classes[0]:
             notice(Breach("", f"changes: {note.classes[0]} has no hint, and arrives as {note.base}", RETYPE))
+        if note.base in hints.SECRETS:
+            if not (is_open and (pydantic := sys.modules.get("pydantic"))):
+                return _BY_HINT
+            notice_restored()
+            return getattr(pydantic, note.base)(self.read(value, Any))
         if not isinstance(value, dict | list | tuple):
             own = hints.STANDARD.get(note.base)
             if own is None or own is kind or not (is_open or (kind in _SINGLES and self._keep is not Keep.NEVER)):

@@ -148,7 +148,7 @@ def _holds_data(kind: type, packages: frozenset[str]) -> bool:
         return not has("__post_init__")  # only its constructor can create it
     if native_base(kind) not in _BASES:
         return False
-    if declares_fields(kind):
+    if declares_fields(kind) or is_secret(kind):
         return True
     return package_of(kind) in packages | _LIBRARIES and not has("__getattr__", "__getattribute__", "__call__")
 
@@ -220,9 +220,11 @@ class Writer:
             return [kind.__name__, keys, self._write(list(value.values()), what)]
         if (name := f"{package_of(kind)}.{kind.__name__}") in _KNOWN:
             return self._whole(name, _KNOWN[name][0](value), what)
-        if kind is Unstored or (is_secret(kind) and self.secrets is None):
+        if kind is Unstored:
             return self._unstored(what)
-        if is_secret(kind) and self.secrets is not None:
+        if is_secret(kind):
+            if self.secrets is None:
+                return self._unstored(f"a secret, which needs a codec, in {what}")
             self.secrets.append(value)
         if issubclass(kind, BaseException):
             return self.exception(value, what)

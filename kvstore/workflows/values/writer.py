@@ -270,7 +270,11 @@ def _flat_note(plan: ClassLayout, given: frozenset[str], typed: bool) -> Note:
 @functools.lru_cache(1024)
 def _note_of_class(kind: Any, typed: bool, bases: bool) -> Note:
     derived = (one for one in (UUID, dict, *_COLLECTIONS, *_SCALAR_BASES) if issubclass(kind, one))
-    base = kind if kind in _OWN_BASES else next(derived, None)
+    base = (
+        kind
+        if kind in _OWN_BASES or (hints.is_secret(kind) and hints.package_of(kind) == "pydantic")
+        else next(derived, None)
+    )
     fields = tuple(kind._fields) if typed and hints.is_named_tuple(kind) else ()
     return Note(_names(kind), typed=typed, base=base.__name__ if bases and base else "", fields=fields)
 
