@@ -58,6 +58,7 @@ class CheckReport:
     problems: list[RunProblem] = field(default_factory=list)  # the first PROBLEMS_MAX
     unserved: Counter[str] = field(default_factory=Counter)  # the unchecked runs of other workflows, by name
     breaches: list[RunProblem] = field(default_factory=list)  # of runs that go on because they are not strict
+    need_codec: list[str] = field(default_factory=list)  # the workflows that take or return a secret, without a codec
 
     @property
     def ok(self) -> bool:
@@ -90,7 +91,11 @@ class _Listing(Checks):
 async def check_runs(kv: Client, settings: Settings, on_problem: Callable[[RunProblem], object] | None) -> CheckReport:
     with closing(Supervisor(1, settings.lease_ttl, WorkerMetrics())) as supervisor:
         supervisor.start()
-        return await _report(kv, _Checker(kv, settings, supervisor), settings.catalog, on_problem)
+        report = await _report(kv, _Checker(kv, settings, supervisor), settings.catalog, on_problem)
+    if settings.payloads.codec is None:
+        workflows = (one for versions in settings.catalog.values() for one in versions.values())
+        report.need_codec = sorted({one.name for one in workflows if one.signature.mentions_secret})
+    return report
 
 
 async def _report(

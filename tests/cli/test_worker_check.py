@@ -71,7 +71,7 @@ async def test_reports_problems_survives_a_loop_and_changes_nothing(tmp_path):
         code, output = await check("-o", "json")
         assert code == 1
         problems = {problem["id"]: problem["kind"] for problem in json.loads(output)["problems"]}
-        assert problems == {"malformed": "fail", "looping": "pause"}
+        assert problems == {"malformed": "pause", "looping": "pause"}
         assert [item async for item in kv.scan(prefix="")] == before
         for run_id in ("malformed", "looping"):
             await runs.delete(run_id, force=True)

@@ -95,7 +95,7 @@ async def typed_child(key: str):
 async def ordinary(key: str):
     line = Line("a", 1)
     seen = [await count(key), (await double(line)).count, line.count, await reason_of(False), await patched("new")]
-    seen += [await asyncio.gather(echo((1, 2)), echo({"a": None})), await asyncio.wait_for(echo(3), 600)]
+    seen += [await asyncio.gather(echo([1, 2]), echo({"a": None})), await asyncio.wait_for(echo(3), 600)]
     seen.append(await wait_signal("go"))
     await sleep(0.01)
     try:

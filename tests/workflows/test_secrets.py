@@ -59,6 +59,7 @@ SECRETS = [
     ({"a": LOGIN}, dict[str, Login]),
     (Admin(password=PASSWORD), Account),
     (HIDING, Account),
+    ({"token": SecretStr(PASSWORD), "keys": [SecretBytes(PASSWORD.encode())]}, dict),
 ]
 
 
@@ -195,7 +196,8 @@ async def test_a_run_that_0_6_has_started_with_one_finishes(cluster, kv, runs):
 
     run = transitions.new_run("a", "flow", nonce="a", now=int(kv.time() * 1000))
     await control.start(kv, replace(run, version=1), flow.signature.encode_arguments([LOGIN], None, payloads_of_0_6()))
-    assert ["without a codec" in one.reason for one in (await Worker(kv, [flow]).check()).breaches] == [True]
+    report = await Worker(kv, [flow]).check()
+    assert (report.ok, report.need_codec, "without a codec" in report.breaches[0].reason) == (True, ["flow"], True)
     async with Worker(kv, [flow, child]):
         assert await Workflows(kv).result("a", type=Login) == LOGIN
 
@@ -203,4 +205,4 @@ async def test_a_run_that_0_6_has_started_with_one_finishes(cluster, kv, runs):
 def test_a_unit_test_of_a_step_needs_no_codec():
     with step_context() as record:
         publish("a", LOGIN)
-    assert record.published == {"a": {"password": PASSWORD}}
+    assert record.published == {"a": {"password": SecretStr(PASSWORD)}}

@@ -35,10 +35,12 @@ async def check_deployment(kv: Client, worker: Worker[Client], *, as_json: bool)
     if as_json:
         counts = {"ok": report.ok, "checked": report.checked, "problem_count": report.problem_count}
         listed = {"problems": list(map(asdict, report.problems)), "breaches": list(map(asdict, report.breaches))}
-        print_json({**counts, **listed, "unserved": dict(report.unserved)})
+        print_json({**counts, **listed, "unserved": dict(report.unserved), "need_codec": report.need_codec})
     else:
         for breach in report.breaches:
             print_problem(breach)
+        for name in report.need_codec:
+            warn(f"workflow {name!r} takes or returns a secret, which needs --codec")
         for name, count in sorted(report.unserved.items()):
             warn(f"skipped {counted(count, 'run')} of workflow {name!r}, which this code does not define")
     checked = counted(report.checked, "unfinished run")
