@@ -231,7 +231,8 @@ async def test_a_fork_of_several_transactions_is_made_once(api, monkeypatch):
     request = await keyed_run_request(api, "forkRun")
     request[2]["from_step"] = "3"
     status, first = await call(api, *request)
-    assert (status, len((await call(api, "GET", f"{RUNS}/{first['id']}"))[1]["timeline"])) == (201, 2)
+    timeline = (await call(api, "GET", f"{RUNS}/{first['id']}"))[1]["timeline"]
+    assert (status, sorted(entry["position"] for entry in timeline)) == (201, ["1", "2", "inherited"])
     await call(api, "DELETE", f"{RUNS}/{first['id']}?force=true")
     before = revisions(api)
     assert (await call(api, *request), revisions(api)) == ((200, first | {"created": False}), before)
