@@ -12,6 +12,7 @@ from kvstore.workflows import Workflows
 from tests.upgrade import (
     backlog_program,
     cancellation_program,
+    hurried_program,
     scheduled_program,
     stream_program,
     validated_program,
@@ -53,6 +54,15 @@ async def test_it_finishes_a_cancellation():
         await new("signal", "a")
         assert await old("work", "a") == {"a": {"handled": "cancelled: None"}}
         assert (await Workflows(kv).describe("a-handled")).timeline[-1].name == "refund"
+
+
+async def test_it_pauses_a_run_that_has_awaited_a_cancelled_step():
+    async with both_libraries(PREVIOUS, hurried_program) as (kv, old, new):
+        for command in ("start", "work", "signal"):
+            await new(command, "a")
+        assert (await old("work", "a"))["a"]["hurried"].startswith("paused")
+        await Workflows(kv).retry("a-hurried")
+        assert await new("work", "a") == {"a": {"hurried": "reserved"}}
 
 
 async def test_it_pauses_a_fork_that_inherits_compensations():

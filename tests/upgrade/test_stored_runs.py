@@ -1,6 +1,5 @@
 """A run that an earlier release has begun ends on this one with the result that its journal implies."""
 
-import asyncio
 import functools
 import json
 import subprocess
@@ -11,8 +10,7 @@ import pytest
 
 from kvstore.runs.records import Entry
 from kvstore.workflows import Workflows
-from kvstore.workflows.engine.stops import CLOCK_ERROR_MS
-from tests.upgrade import cancellation_program, validated_program, workflow_program
+from tests.upgrade import cancellation_program, hurried_program, validated_program, workflow_program
 from tests.upgrade.libraries import both_libraries, former_python
 from tests.upgrade.programs import RELEASE_0_3, RELEASE_0_4, RELEASE_0_5, each_release, environment_of
 from tests.workflows import random_programs
@@ -43,8 +41,9 @@ async def test_a_fork_repeats_no_step_that_it_has_kept(release):
         for command in ("start", "work", "signal"):
             await old(command, "source")
         *earlier, last = (await old("work", "source"))["source"]["ordinary"]
+        await new("start", "fork")  # for the batch's other runs
+        await Workflows(kv).delete("fork-ordinary", force=True)
         await Workflows(kv).fork("source-ordinary", from_step="failing_child", fork_id="fork-ordinary")
-        await new("start", "fork")  # the batch's other runs
         assert (await new("work", "fork"))["fork"]["ordinary"] == [*earlier, last + 2]  # two of its three counts repeat
 
 
@@ -57,11 +56,18 @@ async def test_a_run_that_is_handling_its_cancellation_is_compensated(release):
                 await old(command, batch)
             assert await old("work", batch) == {batch: {"handled": "waiting: None"}}
         await new("signal", "signalled")
-        await asyncio.sleep(CLOCK_ERROR_MS / 1000)
-        await runs.cancel("stuck-handled")
+        await runs.cancel("stuck-handled", force=True)
         for batch in batches:
             assert await new("work", batch) == {batch: {"handled": "cancelled: None"}}
             assert (await runs.describe(f"{batch}-handled")).timeline[-1].name == "refund"
+
+
+@each_release(RELEASE_0_3)
+async def test_a_step_that_was_given_up_stays_so(release):
+    async with both_libraries(release, hurried_program) as (_, old, new):
+        for command in ("start", "work", "signal"):
+            await old(command, "a")
+        assert await new("work", "a") == {"a": {"hurried": "timed out"}}
 
 
 @each_release(RELEASE_0_5)

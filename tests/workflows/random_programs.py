@@ -24,7 +24,7 @@ ORDINARY = [*PORTABLE, "wait_for"]  # which has another journal on Python 3.11
 SHIELDED = [*ORDINARY, "shield"]
 STUBBORN = [*SHIELDED, "stuck handler", "stuck shield", "catch"]
 
-done = []
+done, received = [], []
 
 
 def recording(name):
@@ -131,7 +131,7 @@ async def random_code(shapes, seed, depth=4, hurry=1):
         case "sleep":
             await sleep(seconds)
         case "step":
-            await work()
+            received.append(await work())
 
 
 async def order(code):

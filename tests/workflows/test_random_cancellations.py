@@ -29,7 +29,10 @@ def test_a_run_ends_as_cancelled_exactly_if_it_was_and_replays_alike(shapes, see
                 assert (result.status, ending) == ("cancelled", ["unlock", "refund"]), seed
             else:
                 assert (result.status, ending) == ("completed", ["unlock", "ship"]), seed
+            programs.received.clear()
             assert drive(code, journal=result.journal) == result, seed
+            completed = [one for one in result.journal.values() if (one.name, one.status) == ("work", "completed")]
+            assert len(programs.received) == len(completed), seed
         assert "cancel" in results[1].names
 
 
