@@ -21,7 +21,8 @@ DOCUMENTED |= {"_get_running_loop", "_set_running_loop"}
 DOCUMENTED |= {"_current_frames", "_getframe"}  # of sys
 CHECKED = {  # by tests/workflows/test_asyncio_internals.py
     "kvstore.workflows.engine.asyncio_internals": {
-        "_exiting", "_parent_task", "_set_result_unless_cancelled", "_state", "_task"
+        "_exiting", "_parent_task", "_set_result_unless_cancelled", "_state", "_task",
+        "_GatheringFuture", "_cancel_requested", "_children", "_fut_waiter", "_warn_unawaited_coroutine",
     }
 }  # fmt: skip
 PRIVATE = re.compile(r"_[A-Za-z]\w*")

@@ -1,6 +1,8 @@
 """Fails on a Python that has changed one of the private parts of asyncio that cancellation reads."""
 
 import asyncio
+import warnings
+from contextlib import suppress
 
 import pytest
 
@@ -69,3 +71,36 @@ def test_the_timer_of_a_sleep_differs_from_those_of_time_limits(loop):
 
     loop.run_until_complete(main())
     assert [internals.ends_sleep(timer) for timer in loop.timers] == [True, False, False]
+
+
+@pytest.mark.parametrize("keep", [True, False])
+def test_a_cancelled_gather_can_keep_its_results(loop, keep):
+    async def stubborn():
+        with suppress(asyncio.CancelledError):
+            await loop.create_future()
+        return "result"
+
+    async def gather():
+        return await asyncio.gather(stubborn())
+
+    async def main():
+        task = loop.create_task(gather())
+        for _ in range(2):
+            await asyncio.sleep(0)
+        gathering = internals.awaited_by(task)
+        assert (len(internals.gathered_in(gathering)), internals.gathered_in(task)) == (1, [])
+        task.cancel()
+        internals.keep_results(gathering, lambda: keep)
+        await asyncio.wait([task])
+        assert task.result() == ["result"] if keep else task.cancelled()
+
+    loop.run_until_complete(main())
+
+
+def test_a_coroutine_that_was_never_awaited_is_reported_and_still_warns(monkeypatch):
+    monkeypatch.setattr(warnings, "_warn_unawaited_coroutine", warnings._warn_unawaited_coroutine)
+    seen = []
+    internals.intercept_unawaited(lambda work: seen.append(work.__qualname__))
+    with pytest.warns(RuntimeWarning, match="never awaited") as caught:
+        asyncio.sleep(1)
+    assert (seen, caught[0].filename) == (["sleep"], __file__)

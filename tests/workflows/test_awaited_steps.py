@@ -172,7 +172,7 @@ async def test_an_interruptible_step_is_cut_short(driver):
 async def test_a_step_that_has_seen_its_cancellation_gives_no_partial_result(driver, by):
     @step
     async def count():
-        while not current().cancelled:
+        while not current().cancelled:  # noqa: ASYNC110
             await asyncio.sleep(0.3)
         return "partial"
 
@@ -223,7 +223,8 @@ async def test_a_retry_repeats_the_steps_that_a_failure_stopped_and_keeps_the_ot
             tasks = [group.create_task(one) for one in (polite(), reserve("a", 3), once())]
         return [task.result() for task in tasks]
 
-    assert (await driver.execute(run_id := await driver.start(job), job)).status == "failed"
+    run_id = await driver.start(job)
+    assert (await driver.execute(run_id, job)).status == "failed"
     held.clear(), log.append("fixed")
     await driver.retry(run_id)
     await driver.execute(run_id, job)

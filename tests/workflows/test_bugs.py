@@ -1,6 +1,7 @@
 """A step's or child's error, a timeout or FailRun fails a run. Any other exception pauses it."""
 
 import asyncio
+import itertools
 
 import pytest
 
@@ -145,7 +146,8 @@ async def test_a_run_whose_cleanup_followed_a_bug_continues_only_by_force(driver
         finally:
             await do("unlock")
 
-    assert (await driver.execute(run_id := await driver.start(order := refunded(code)), order)).status == "paused"
+    run_id = await driver.start(order := refunded(code))
+    assert (await driver.execute(run_id, order)).status == "paused"
     done.append("corrected")
     with pytest.raises(RunConflict, match="ran step 'do' after its failure"):
         await driver.retry(run_id)
@@ -167,7 +169,8 @@ async def test_a_bug_in_a_group_rolls_back_no_child(driver, then):
             group.create_task(child())
             group.create_task(after_a_wait())
 
-    assert (await driver.execute(run_id := await driver.start(order := refunded(code)), order)).status == "paused"
+    run_id = await driver.start(order := refunded(code))
+    assert (await driver.execute(run_id, order)).status == "paused"
     child_id = (await driver.journal(run_id))["1.1"].ref
     assert (await driver.execute(child_id, child)).status == "waiting"
     if then == "retry":
@@ -245,7 +248,7 @@ async def test_unlimited_retries_keep_within_their_longest_pause(driver):
             raise ConnectionError
 
     await driver.complete(refunded(patient))
-    assert [round(later - earlier) for earlier, later in zip(done[8:], done[9:], strict=False)] == [60] * 11
+    assert [round(later - earlier) for earlier, later in itertools.pairwise(done[8:])] == [60] * 11
 
 
 @pytest.mark.parametrize("options", [{"retries": None, "backoff": 0}, {"max_backoff": 0}, {"retries": -1}])

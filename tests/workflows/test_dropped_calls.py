@@ -92,7 +92,8 @@ async def test_adding_the_await_continues_the_run(driver):
         await sleep(60)
         await do("ship")
 
-    assert (await driver.execute(run_id := await driver.start(order), order)).status == "paused"
+    run_id = await driver.start(order)
+    assert (await driver.execute(run_id, order)).status == "paused"
     done.append("corrected")
     await driver.retry(run_id)
     assert ((await driver.execute(run_id, order)).status, done) == ("completed", ["corrected", "charge", "ship"])

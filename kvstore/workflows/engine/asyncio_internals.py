@@ -1,9 +1,10 @@
-"""The private parts of asyncio that cancellation reads, because no public interface says when a block ends.
+"""The private parts of asyncio and Python that the engine needs, because no public interface offers them.
 
 tests/workflows/test_asyncio_internals.py checks each of them.
 """
 
 import asyncio
+import warnings
 from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Any, cast
@@ -57,3 +58,19 @@ class _Unless:
 
     def __bool__(self) -> bool:
         return not self.condition()
+
+
+def intercept_unawaited(handle: Callable[[Any], bool]) -> None:
+    """Pass `handle` each coroutine that was never awaited, whatever the filters are. Python warns unless it is True."""
+    private = cast(Any, warnings)
+    original = private._warn_unawaited_coroutine
+
+    def report(work: Any) -> None:
+        if handle(work):
+            return
+        if work.cr_origin is not None:  # in debug mode, the message says where it was created
+            original(work)
+        else:  # the original would attribute the warning to this function
+            warnings.warn(f"coroutine '{work.__qualname__}' was never awaited", RuntimeWarning, 2, work)
+
+    private._warn_unawaited_coroutine = report

@@ -1,7 +1,6 @@
 """Notices a coroutine that is dropped without having been awaited.
 
-Python reports one to a function of `warnings`, whatever the filters are. This module wraps that function, so a call
-that is awaited costs nothing. tests/workflows/test_dropped_calls.py checks that Python still calls it.
+Python itself finds them, so a call that is awaited costs nothing.
 
 Invariant: only a coroutine whose last reference the running code drops counts. The garbage collector finalizes those of
            other code too, at any time.
@@ -10,14 +9,12 @@ Invariant: only a coroutine whose last reference the running code drops counts. 
 import asyncio
 import gc
 import threading
-import warnings
-from types import CoroutineType
-from typing import Any, cast
+from typing import Any
 
 from kvstore.workflows.context import CURRENT
+from kvstore.workflows.engine import asyncio_internals
 
 _CALLS = ("step ", "workflow ")  # the beginnings of the names that definitions give their coroutines
-_warn = cast(Any, warnings)._warn_unawaited_coroutine
 _collector: int | None = None  # the thread that is collecting garbage
 
 
@@ -30,14 +27,15 @@ def name_of(work: Any) -> str:
     return str(work.__qualname__) if is_call(work) else f"{work.__qualname__}()"
 
 
-def _report(work: CoroutineType[Any, Any, Any]) -> None:
-    if _collector != threading.get_ident():
-        if (note := getattr(asyncio._get_running_loop(), "note_dropped", None)) is not None:
-            note(name_of(work))
-            return
-        if is_call(work) and (context := CURRENT.get()) is not None and context.attempt:
-            context.progress.dropped = name_of(work)
-    _warn(work)
+def _report(work: object) -> bool:
+    """Returns whether it was workflow code's, whose replays would repeat Python's warning."""
+    if _collector == threading.get_ident():
+        return False
+    if (note := getattr(asyncio._get_running_loop(), "note_dropped", None)) is not None:
+        note(name_of(work))
+    elif is_call(work) and (context := CURRENT.get()) is not None and context.attempt:
+        context.progress.dropped = name_of(work)
+    return note is not None
 
 
 def _note_collection(phase: str, _: object) -> None:
@@ -45,5 +43,5 @@ def _note_collection(phase: str, _: object) -> None:
     _collector = threading.get_ident() if phase == "start" else None
 
 
-cast(Any, warnings)._warn_unawaited_coroutine = _report
+asyncio_internals.intercept_unawaited(_report)
 gc.callbacks.append(_note_collection)
