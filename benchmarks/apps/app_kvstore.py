@@ -1,8 +1,8 @@
 """A kvstore worker and its callers. The arguments are the endpoints and any of these modes:
 
-queued   runs have no eager start
-strict   the worker is strict
-models   the steps pass on a pydantic model instead of an integer
+queued     runs have no eager start
+unchecked  the worker has strict=False
+models     the steps pass on a pydantic model instead of an integer
 """
 
 import sys
@@ -38,7 +38,7 @@ async def main(endpoints: str, *modes: str) -> None:
     measured = three_steps
     if "models" in modes:
         from benchmarks.apps.orders import three_order_steps as measured
-    options: dict[str, Any] = {"strict": True} if "strict" in modes else {}  # older releases lack the argument
+    options: dict[str, Any] = {"strict": False} if "unchecked" in modes else {}  # older releases lack the argument
     kv = Client(endpoints.split(","))
     async with kv, Worker(kv, [measured, sleeper], concurrency=load.CALLERS_MAX, **options) as worker:
         runs = Workflows(kv) if "queued" in modes else worker.runs

@@ -23,14 +23,14 @@ class Sample(NamedTuple):
 
 async def measure(run: Run) -> list[Table]:
     sides = {RELEASE: partial(_sample, run, await clusters.checkout(run, RELEASE_COMMIT), RELEASE, "")}
-    for modes in "", "strict", "models", "models strict":
+    for modes in "", "unchecked", "models", "models unchecked":
         sides[modes] = partial(_sample, run, ROOT, __version__, modes)
     samples = await run.alternate(sides, rounds=run.size(6, 1))
     table = Table(["Queued runs", "Runs/s", "Ratio", "Worker CPU, µs", "Server CPU, µs"])
     for label, ours, theirs in (
         (f"Integers: {__version__} / {RELEASE}", "", RELEASE),
-        ("Integers: strict / default", "strict", ""),
-        ("Models: strict / default", "models strict", "models"),
+        ("Integers: default / `strict=False`", "", "unchecked"),
+        ("Models: default / `strict=False`", "models", "models unchecked"),
     ):
         table.add_pairs(label, samples[ours], samples[theirs], *Sample._fields)
     return [table]

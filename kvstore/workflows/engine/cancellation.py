@@ -274,7 +274,7 @@ class Observed(Coroutine[Any, Any, Any]):
         return self._work.__await__()
 
     def send(self, value: Any) -> Any:
-        if _was_overtaken(self._awaited) and (task := current()) is not None:
+        if self._awaited is not None and _was_overtaken(self._awaited) and (task := current()) is not None:
             task.owe(self._suspended)
         return self._resume(self._work.send, value)
 
@@ -314,7 +314,7 @@ class Observed(Coroutine[Any, Any, Any]):
 
 def _was_overtaken(future: Any) -> bool:
     """Whether a future has ended with an outcome that took the place of a cancellation."""
-    if isinstance(future, CallFuture | CancellableTask):
+    if isinstance(future, (CallFuture, CancellableTask)):
         return future.overtaken and not future.cancelled()
     return _has_results(future)
 
