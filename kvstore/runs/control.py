@@ -14,7 +14,7 @@ from kvstore.runs.gates import free_slot, move_ticket
 from kvstore.runs.generations import Seen
 from kvstore.runs.keys import RunKeys, escape_name, prefix_end
 from kvstore.runs.limits import PAYLOAD_BYTES_MAX, SIGNAL_BYTES_MAX, SIGNALS_MAX
-from kvstore.runs.records import FINISHED, Message, Refusal, Run, decode, encode
+from kvstore.runs.records import FINISHED, Failure, Message, Refusal, Run, decode, encode
 from kvstore.runs.retry import plan_retry
 from kvstore.runs.store import Store, find, require
 from kvstore.runs.transitions import (
@@ -133,7 +133,8 @@ async def cancel(store: Store, run_id: str, *, now: int, check: Check = lambda _
         if run.claims and not (run.ticket and run.ticket.state == "waiting" and run.ticket.fresh):
             if (earlier := await store.get_record(key)) and not force:
                 break
-            plan = deliver(stored, Message("cancel", now, FORCED if force else "", run.status))
+            cause = Failure("", "", position=run.error.position) if run.error and run.error.position else None
+            plan = deliver(stored, Message("cancel", now, FORCED if force else "", run.status, error=cause))
             plan.conditions.append(unchanged(key, earlier))
         else:  # nothing has executed, so nothing needs a worker to undo it
             cancelled = with_status(run, "cancelled", now, expires_at=now + UNSTARTED_RETENTION_MS)

@@ -97,6 +97,15 @@ def test_a_cancelled_gather_can_keep_its_results(loop, keep):
     loop.run_until_complete(main())
 
 
+def test_the_callback_of_a_gather_is_recognized(loop):
+    async def main():
+        gathered, waited = (loop.create_task(asyncio.sleep(0)) for _ in range(2))
+        await asyncio.gather(gathered, asyncio.wait([waited]))
+        assert [internals.is_gathering(task.callback) for task in (gathered, waited)] == [True, False]
+
+    loop.run_until_complete(main())
+
+
 def test_a_coroutine_that_was_never_awaited_is_reported_and_still_warns(monkeypatch):
     monkeypatch.setattr(warnings, "_warn_unawaited_coroutine", warnings._warn_unawaited_coroutine)
     seen = []

@@ -122,8 +122,21 @@ async def beside_a_retry_in_a_group():
         typo()
 
 
+async def in_a_step():
+    await step(typo)()
+    await do("pay")
+
+
+async def in_the_arguments_of_a_step():
+    await (do("pay") if "corrected" in done else do())
+
+
 @pytest.mark.parametrize(
-    "code", [after_a_wait, in_a_handler, in_a_timeout, beside_a_step_in_a_group, beside_a_retry_in_a_group]
+    "code",
+    [
+        *(after_a_wait, in_a_handler, in_a_timeout, beside_a_step_in_a_group, beside_a_retry_in_a_group),
+        *(in_a_step, in_the_arguments_of_a_step),
+    ],
 )
 @driven
 async def test_a_bug_pauses_the_run_until_it_is_corrected(driver, code):
@@ -154,6 +167,40 @@ async def test_a_run_whose_cleanup_followed_a_bug_continues_only_by_force(driver
     await driver.retry(run_id, force=True)
     assert (await driver.execute(run_id, order)).status == "completed"
     assert done == ["unlock", "corrected", "pay", "unlock"]
+
+
+@pytest.mark.parametrize("forward", ["transfer", "pay"])
+@driven
+async def test_corrected_code_does_not_take_the_cleanup_after_a_bug_for_its_own_call(driver, forward):
+    async def code():
+        try:
+            typo()
+            await do(forward)
+        except Exception:
+            await do("transfer")
+            raise
+
+    await driver.execute(run_id := await driver.start(order := refunded(code)), order)
+    done.append("corrected")
+    await driver.cancel(run_id)
+    assert (await driver.execute(run_id, order)).status == "paused"
+    await driver.retry(run_id, force=True)
+    assert ((await driver.execute(run_id, order)).status, done) == ("cancelled", ["transfer", "corrected", "refund"])
+
+
+@pytest.mark.parametrize("force", [False, True])
+@driven
+async def test_a_paused_run_that_is_cancelled_rolls_back_although_corrected_code_would_complete(driver, force):
+    async def code():
+        await do("pay")
+        typo()
+
+    for _ in driver.faults(("crash after",)):
+        done.clear()
+        await driver.execute(run_id := await driver.start(order := refunded(code)), order)
+        done.append("corrected")
+        await driver.cancel(run_id, force=force)
+        assert ((await driver.execute(run_id, order)).status, done[-1]) == ("cancelled", "refund")
 
 
 @pytest.mark.parametrize("then", ["retry", "cancel"])

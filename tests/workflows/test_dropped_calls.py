@@ -77,7 +77,28 @@ async def in_a_task_at_the_end():
     asyncio.create_task(do("charge"))  # noqa: RUF006
 
 
-@pytest.mark.parametrize("code", [kept_until_the_end, in_a_handler, in_a_task_at_the_end])
+async def a_child_in_the_background():
+    asyncio.create_task(child())  # noqa: RUF006
+    await do("ship")
+
+
+async def a_gather_without_await():
+    asyncio.gather(child(), child())
+    await do("ship")
+
+
+async def a_failure_in_the_background():
+    asyncio.create_task(do("fail"))  # noqa: RUF006
+    await sleep(60)
+
+
+@pytest.mark.parametrize(
+    "code",
+    [
+        *(kept_until_the_end, in_a_handler, in_a_task_at_the_end),
+        *(a_child_in_the_background, a_gather_without_await, a_failure_in_the_background),
+    ],
+)
 @driven
 async def test_a_run_does_not_complete_without_its_work(driver, code):
     record = await driver.execute(await driver.start(flow := workflow(code)), flow)
@@ -128,8 +149,36 @@ async def collected():
     gc.collect()
 
 
+async def losers_of_a_race():
+    await asyncio.wait([asyncio.create_task(child()), asyncio.create_task(do("ship"))], return_when="FIRST_COMPLETED")
+
+
+async def others_of_a_failed_gather():
+    with suppress(ConnectionError):
+        await asyncio.gather(asyncio.gather(child()), do("fail"))
+
+
+async def a_reminder_in_the_background():
+    async def remind():
+        await do("remind")
+        await sleep(3600)
+
+    asyncio.create_task(remind())  # noqa: RUF006
+    await sleep(60)
+
+
+async def a_failure_that_was_looked_at():
+    task = asyncio.create_task(do("fail"))
+    await sleep(60)
+    assert task.exception()
+
+
 @pytest.mark.parametrize(
-    "code", [passed_by_a_failure, passed_by_a_timeout, closed, cancelled_before_it_began, collected]
+    "code",
+    [
+        *(passed_by_a_failure, passed_by_a_timeout, closed, cancelled_before_it_began, collected),
+        *(losers_of_a_race, others_of_a_failed_gather, a_reminder_in_the_background, a_failure_that_was_looked_at),
+    ],
 )
 @driven
 async def test_other_calls_that_never_run_are_no_mistake(driver, code):

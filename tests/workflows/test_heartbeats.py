@@ -181,7 +181,7 @@ async def test_a_shielded_step_that_stopped_early_runs_again(cluster, kv, runs):
 
 
 @simulated
-async def test_compensations_overtake_a_blocked_thread_only_if_it_was_cut_short(cluster, kv, runs):
+async def test_compensations_overtake_a_blocked_thread_only_by_force(cluster, kv, runs):
     def block(seconds):
         time.sleep(seconds)
         events.append("returned")
@@ -205,8 +205,8 @@ async def test_compensations_overtake_a_blocked_thread_only_if_it_was_cut_short(
             (12, "timed", False),
             (18, "fail only", False),
             (18, "fail", False),
-            (16, "timed", True),
-            (4, "interruptible", True),
+            (16, "timed", False),
+            (4, "interruptible", False),
             (4, "forced", True),
         ):
             events = []

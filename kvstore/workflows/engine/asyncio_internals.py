@@ -46,6 +46,11 @@ def gathered_in(future: object) -> list[asyncio.Future[Any]]:
     return cast(Any, future)._children if isinstance(future, cast(Any, asyncio.tasks)._GatheringFuture) else []
 
 
+def is_gathering(callback: object) -> bool:
+    """Whether `asyncio.gather` has added this callback to a future."""
+    return getattr(callback, "__qualname__", "").startswith("gather.")
+
+
 def keep_results(gathering: object, condition: Callable[[], bool]) -> None:
     """A cancelled `gather` raises even if every future gives a result. Let it return them if the condition holds."""
     if (private := cast(Any, gathering))._cancel_requested:

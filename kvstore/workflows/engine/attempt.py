@@ -146,6 +146,11 @@ class Attempt:
         error.__cause__ = cause
         return error
 
+    @property
+    def has_thread(self) -> bool:
+        """Whether a thread is inside the step, or may still enter it."""
+        return self._step.threaded and not self._thread.done()
+
     def after_thread(self, callback: Callable[[], object], limit: float | None) -> None:
         """Call this once the attempt has ended. `callback` runs when no thread is inside the step, or after `limit`."""
         if not self._step.threaded or self._thread.cancel() or self._thread.done():

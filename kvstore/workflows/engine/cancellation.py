@@ -105,6 +105,9 @@ class CancellableTask(asyncio.Task[Any]):
 
     shields: tuple[Shield, ...] = ()  # that it is inside, the innermost last
     last_sites: Sites = ()  # of its latest call or new task. While it is owed a cancellation, also of its latest wait
+    watched = False  # the code has awaited it, or looked at its outcome
+    has_failed = False
+    _gathered = False  # then only an await of the gathering counts
     _requests: tuple[_Request, ...] = ()  # one for each `cancel`, as asyncio counts them
     _withdrawn: _Request | None = None  # by `uncancel`, since the last call
     _handled: BaseException | None = None  # at the last call
@@ -123,9 +126,22 @@ class CancellableTask(asyncio.Task[Any]):
 
     def __await__(self) -> Any:
         note_wait()
+        self.watched = True
         return super().__await__()
 
+    def exception(self) -> BaseException | None:
+        self.watched |= not self._gathered
+        return super().exception()
+
+    def result(self) -> Any:
+        self.watched |= not self._gathered
+        return super().result()
+
     def add_done_callback(self, callback: Any, /, **options: Any) -> None:
+        if internals.is_gathering(callback):
+            self._gathered = True
+        else:
+            self.watched = True
         self._group = note_entry(callback) or self._group
         super().add_done_callback(callback, **options)
 
@@ -297,14 +313,17 @@ class Observed(Coroutine[Any, Any, Any]):
             self._awaited, self._suspended = method(argument), next(_moments)
             # A wait for a lock, a queue or another task makes no call, and would never see the cancellation.
             waits = self._awaited is not None and not isinstance(self._awaited, CallFuture)
-            if waits and (task := current()) and task.overtaken and task.takes_owed(task.last_sites):
-                asyncio.Task.cancel(task)
+            if waits:
+                _watch(internals.gathered_in(self._awaited))
+                if (task := current()) and task.overtaken and task.takes_owed(task.last_sites):
+                    asyncio.Task.cancel(task)
             return self._awaited
         except BaseException as error:
             if (task := current()) is not None:
                 if isinstance(error, StopIteration):
                     task.end_work()
                 elif not isinstance(error, asyncio.CancelledError):
+                    task.has_failed = isinstance(error, Exception)
                     task._trouble_group()
                     cast(Loop, task.get_loop()).task_raised(error)
             raise
@@ -329,6 +348,14 @@ def _keep_results(future: object) -> None:
         internals.keep_results(future, functools.partial(_has_results, future))
         for one in futures:
             _keep_results(one)
+
+
+def _watch(futures: list[asyncio.Future[Any]]) -> None:
+    for future in futures:
+        if isinstance(future, CancellableTask):
+            future.watched = True
+        else:
+            _watch(internals.gathered_in(future))
 
 
 def note_wait() -> None:

@@ -8,6 +8,9 @@ from kvstore.runs.records import Failure
 from kvstore.runs.retry import OWN_CODE
 from kvstore.workflows.errors import FailRun
 
+# Python raises these for wrong code, so they are bugs in a step too. Subclasses belong to libraries and mean more.
+_WRONG_CODE = (NameError, UnboundLocalError, AttributeError, TypeError, ImportError, ModuleNotFoundError, SyntaxError)
+
 
 class Causes:
     """It keeps each exception, since it knows them by their ids."""
@@ -38,8 +41,9 @@ class Causes:
 
         `__context__` does not count: a typo in an `except` block has one too.
         """
-        if any(isinstance(one, FailRun | TimeoutError) or id(one) in self._outcomes for one in _chain(error)):
-            return []
+        for one in _chain(error):
+            if isinstance(one, FailRun | TimeoutError) or (id(one) in self._outcomes and type(one) not in _WRONG_CODE):
+                return []
         if isinstance(group := next(filter(_is_group, _chain(error)), None), BaseExceptionGroup):
             return [bug for member in group.exceptions for bug in self.bugs_in(member)]
         return [error]
@@ -59,7 +63,8 @@ class Causes:
         With `traced`, an exception of a handler counts as that of the call, which a retry then repeats.
         """
         failure, bugs = self.failure(error), self.bugs_in(error)
-        if not bugs or (traced and failure.position):
+        of_calls = all(any(id(one) in self._outcomes for one in _chain(bug)) for bug in bugs)
+        if of_calls or (traced and failure.position):
             return replace(failure, position=failure.position or OWN_CODE)
         raised = self.first_raised(bugs, order)
         return Failure.of(error, OWN_CODE if raised == order else f"{OWN_CODE} {raised}")

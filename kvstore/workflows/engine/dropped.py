@@ -8,6 +8,7 @@ Invariant: only a coroutine whose last reference the running code drops counts. 
 
 import asyncio
 import gc
+import inspect
 import threading
 from typing import Any
 
@@ -23,8 +24,12 @@ def is_call(work: object) -> bool:
     return str(getattr(work, "__qualname__", "")).startswith(_CALLS)
 
 
+def is_unstarted_call(work: Any) -> bool:
+    return is_call(work) and inspect.getcoroutinestate(work) == inspect.CORO_CREATED
+
+
 def name_of(work: Any) -> str:
-    return str(work.__qualname__) if is_call(work) else f"{work.__qualname__}()"
+    return str(work.__qualname__) if is_call(work) else f"{getattr(work, '__qualname__', 'an awaitable')}()"
 
 
 def _report(work: object) -> bool:

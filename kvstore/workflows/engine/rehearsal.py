@@ -33,6 +33,7 @@ def foresee_pause(replay: Replay, entries: dict[str, Entry], body: Callable[[], 
             while call := next(iter(rehearsal.asked), None):
                 order = rehearsal.order + 1
                 rehearsal.deliver(Entry(call.position, call.kind, call.name, "cancelled", 0, order=order, awaits=True))
-        return rehearsal.held and Pause(rehearsal.held, {call.position for call in rehearsal.abandoned})
+        given_up = {call.position for call in rehearsal.abandoned}
+        return None if rehearsal.held is None else Pause(rehearsal.held, given_up)
     finally:
         rehearsal.discard()

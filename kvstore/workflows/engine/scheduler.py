@@ -202,6 +202,8 @@ class Scheduler(asyncio.AbstractEventLoop):
         else:
             self.tasks[task] = context
             task.add_done_callback(self.tasks.pop)
+            if isinstance(task, CancellableTask):
+                task.watched = False
         return task
 
     def call_sites(self, *, inherit: bool = True) -> Sites:
