@@ -139,7 +139,7 @@ def test_a_run_pauses_without_a_rollback_until_it_has_a_codec(how):
 
 
 @simulated
-async def test_an_exception_does_not_store_one(cluster, kv, runs):
+async def test_an_exception_stores_one_only_through_a_codec(cluster, kv, runs):
     class Token(SecretStr): ...
 
     class Refused(Exception): ...
@@ -153,11 +153,14 @@ async def test_an_exception_does_not_store_one(cluster, kv, runs):
     async def flow() -> bool:
         try:
             await connect()
-        except Refused:
-            return True
+        except Refused as error:
+            return error.token == Token(PASSWORD) and error.args == (LOGIN,)
 
     async with Worker(kv, [flow]):
-        assert await runs.result(await runs.start(flow))
+        with pytest.raises(RunPaused, match="a secret, which needs a codec, in the attribute 'token'"):
+            await runs.result(await runs.start(flow))
+    async with Worker(kv, [flow], codec=Xor(7)) as worker:
+        assert await worker.runs.result(await worker.runs.start(flow))
     assert not await is_readable(kv)
 
 

@@ -410,6 +410,8 @@ class Attempt:
         retries = step.retries if entry.kind == "step" else 0 if self._journal.forced else step.compensation_retries
         exhausted = retries is not None and entry.attempts > retries
         if exhausted or isinstance(error, (PayloadError, FailRun, DroppedCall, *step.no_retry)):
-            return replace(entry, status="failed", value=self._journal.payloads.seal(failures.store(error)))
+            payloads = self._journal.payloads
+            stored = failures.store(error, secrets=payloads.codec is not None)
+            return replace(entry, status="failed", value=payloads.seal(stored))
         pause = step.backoff * 2 ** min(entry.attempts - 1, 64) * self._journal.kv.random.uniform(1, 1.25)
         return replace(entry, status="waiting", due_at=after(self._journal.now(), min(pause, step.max_backoff)))

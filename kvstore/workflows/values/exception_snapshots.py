@@ -51,9 +51,10 @@ class Snapshot(msgspec.Struct):
     error: _Exception
 
 
-def take(error: BaseException, *, bare: bool = False) -> Snapshot:
+def take(error: BaseException, *, bare: bool = False, secrets: bool = False) -> Snapshot:
     """A bare snapshot has only the classes and the outermost message."""
     writer = _Writer(_packages(type(error)), bare)
+    writer.secrets = [] if secrets else None
     stored = writer.describe(error, 0)
     return Snapshot(writer.classes, stored)
 
