@@ -101,10 +101,5 @@ def step_outlasts(run: Run, step: str, seconds: float) -> None:
     log.warning(text, run.id, step, seconds, extra=fields(run.id, run.name))
 
 
-def steps_not_repeated(run: Run, names: set[str]) -> None:
-    text = "run %r stops without repeating its steps %r, which may have ended its workers: they may have had an effect"
-    log.warning(text, run.id, sorted(names)[:10], extra=fields(run.id, run.name))
-
-
 def _quoted(failure: Failure) -> str:
     return f"{repr(failure.type)[1:-1]}({failure.message!r})"

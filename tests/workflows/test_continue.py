@@ -183,22 +183,23 @@ async def test_it_ends_the_code_like_a_return(driver):
 async def test_an_old_child_cannot_answer_for_a_new_one(driver):
     @workflow
     async def child(value):
-        return await work(0) or value
+        return await sleep(60) or value
 
     @workflow
     async def main(value):
         task = asyncio.create_task(child(value))
         if value == "old":
             await wait_signal("go")
+            task.cancel()
             await continue_as_new("new")
         return await task
 
     await driver.execute(run_id := await driver.start(main, "old"), main)
     old = (await driver.journal(run_id))["1.1"].ref
-    await driver.execute(old, idle)  # claimed, so that it reports its own cancellation
+    await driver.execute(old, child, once=True, timers=False)  # claimed, so that it reports its own cancellation
     await driver.signal(run_id, "go")
     await driver.execute(run_id, main)
-    assert (await driver.execute(old, child)).status in ("cancelled", "failed")
+    assert (await driver.execute(old, child)).status == "cancelled"
     assert (await driver.execute(run_id, main)).status == "waiting"
     await driver.execute((await driver.journal(run_id))["1.1"].ref, child)
     await driver.execute(run_id, main)

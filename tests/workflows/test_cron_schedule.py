@@ -90,8 +90,8 @@ def test_every_accepted_zone_is_found_without_the_systems_files():
     assert {"UTC", "Asia/Calcutta", "Europe/Kiev", "US/Eastern"} <= portable_zones()
     system = zoneinfo.TZPATH
     zoneinfo.reset_tzpath([])
-    ZoneInfo.clear_cache()
     try:
+        assert all(ZoneInfo.no_cache(zone) for zone in portable_zones())  # other tests compare the cached ones
         assert all(Schedule("@hourly", zone).after(1_704_067_200) for zone in portable_zones())
     finally:
         zoneinfo.reset_tzpath(system)

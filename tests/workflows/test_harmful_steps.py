@@ -1,4 +1,4 @@
-"""A run can be stopped without repeating the step that ends its workers."""
+"""Only a forced cancellation stops a run without repeating a step that crashes have interrupted."""
 
 import asyncio
 
@@ -8,7 +8,6 @@ from kvstore.runs import control, store, transitions
 from kvstore.runs.limits import CRASHES_MAX
 from kvstore.runs.records import Failure
 from kvstore.workflows import compensate, step, workflow
-from kvstore.workflows.engine.stops import SUSPECT_CRASHES
 from tests.workflows.driver import driven
 
 
@@ -36,30 +35,29 @@ async def interrupted(driver, flow, status, **fields):
 
 
 @pytest.mark.parametrize("error", ["WorkerCrashed", "RunStuck", "CodecError"])
+@pytest.mark.parametrize("force", [False, True])
 @driven
-async def test_cancelling_a_paused_run_repeats_only_a_harmless_step(driver, caplog, error):
+async def test_cancelling_a_paused_run_repeats_its_step_unless_it_is_forced(driver, error, force):
     flow = deployed(calls := [])
     run_id = await interrupted(driver, flow, "paused", error=Failure(error, ""))
-    await control.cancel(driver.kv, run_id, now=driver.now())
+    await control.cancel(driver.kv, run_id, now=driver.now(), force=force)
     harmful = error != "CodecError"
     assert (await store.require(driver.kv, run_id)).run.crashes == (CRASHES_MAX - 1 if harmful else 0)
     assert (await driver.execute(run_id, flow)).status == "cancelled"
-    assert calls == (["undo"] if harmful else ["harmful", "undo"])
-    assert ("without repeating its steps ['act']" in caplog.text) == harmful
+    assert calls == (["undo"] if force else ["harmful", "undo"])
 
 
-@pytest.mark.parametrize("crashes", [SUSPECT_CRASHES - 1, SUSPECT_CRASHES])
 @pytest.mark.parametrize("stop", ["cancel", "timeout"])
 @driven
-async def test_a_stop_ends_a_series_of_crashes(driver, stop, crashes):
+async def test_a_stop_repeats_the_step_after_a_series_of_crashes(driver, stop):
     flow = deployed(calls := [], timeout=30)
-    run_id = await interrupted(driver, flow, "pending", due_at=driver.now(), crashes=crashes)
+    run_id = await interrupted(driver, flow, "pending", due_at=driver.now(), crashes=CRASHES_MAX - 1)
     if stop == "cancel":
         await control.cancel(driver.kv, run_id, now=driver.now())
     else:
         driver.skipped += 31
     assert (await driver.execute(run_id, flow)).status == ("cancelled" if stop == "cancel" else "failed")
-    assert calls == (["undo"] if crashes == SUSPECT_CRASHES else ["harmful", "undo"])
+    assert calls == ["harmful", "undo"]
 
 
 @driven

@@ -281,7 +281,8 @@ def test_compensations_and_the_end_wait_for_cancelled_children(ending, waited):
             compensate(undo)
             child = asyncio.ensure_future(slow_to_stop(waited))
             if await wait_signal("end") == "failed":
-                raise FailRun(child.get_name())
+                raise FailRun
+            child.cancel()
 
         undone = []
         async with cluster.client() as kv, Worker(kv, [parent, slow_to_stop], shutdown_timeout=0):

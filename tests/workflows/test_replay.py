@@ -284,6 +284,7 @@ async def test_children_return_fail_and_are_cancelled(driver):
         abandoned = asyncio.create_task(child(1))
         point, error = await asyncio.gather(child(2), child(x=0), return_exceptions=True)
         assert isinstance(error, RunFailed) and not abandoned.done()
+        abandoned.cancel()
         return point.x, error.error.type
 
     for _ in driver.faults(["crash after", "response lost"]):

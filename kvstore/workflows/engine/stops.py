@@ -19,7 +19,6 @@ from kvstore.workflows.engine.journal import Journal
 from kvstore.workflows.engine.replay import ABANDON, STOPS, Replay, WorkflowCall
 
 CLEANUP_WAIT_MS = 300_000  # for a sleep, signal, backoff or child
-SUSPECT_CRASHES = 3  # in a row. The steps that they have interrupted may be their cause
 
 
 class Stop(NamedTuple):
@@ -81,11 +80,6 @@ class Stops:
         ref = str(journal.cancel.sent_at) if journal.cancel is not None and kind == "cancel" else ""
         return Entry(kind, kind, name, "completed", journal.now(), ref=ref)
 
-    @property
-    def skips_interrupted_steps(self) -> bool:
-        """Such steps usually run again before a stop. One that ends its workers would keep the run from ever ending."""
-        return self._journal.run.crashes >= SUSPECT_CRASHES and self.due() is not None
-
     def last_outcome(self, stop: Stop | None, call: WorkflowCall) -> float:
         """The time by which a wait must have ended for the code to see that before the stop."""
         if stop is None:
@@ -105,10 +99,9 @@ class Stops:
         stop, self.waits_end = self.due(), None
         if stop is not None and stop.kind != ABANDON and not (self._replay.returned and stop.kind in STOPS):
             self.cleanup.intersection_update(running)
-            if not self.skips_interrupted_steps:
-                steps = (*ready, *running) if self._replay.interrupted else ready
-                self.cleanup.update(call for call in steps if is_cleanup(call.sites))
-                self.waits_end = self._end_of_waits(stop, waiting)
+            steps = (*ready, *running) if self._replay.interrupted else ready
+            self.cleanup.update(call for call in steps if is_cleanup(call.sites))
+            self.waits_end = self._end_of_waits(stop, waiting)
             if self.waits_end or self.cleanup or any(not call.is_shielded for call in (*running, *interrupted)):
                 self.is_waiting = True
                 return None
