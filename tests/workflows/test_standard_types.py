@@ -110,6 +110,9 @@ def test_a_value_that_its_plan_accepts_reads_back(seed):
         ((Yes("a"),), Sequence[Yes]),
         ({1}, Annotated[list[int], msgspec.Meta(min_length=1)]),
         (Counter("aab"), dict),
+        (Counter("aab"), Counter[str]),
+        (OrderedDict(a=Yes("a")), OrderedDict[str, Yes]),
+        (defaultdict(int, a=1), defaultdict[str, int]),
         (defaultdict(list, a=[PRICE]), Mapping[str, list]),
         (Loose({"day": date(2030, 1, 1)}), Loose),
         (Point(1, PRICE), Point),
@@ -128,6 +131,7 @@ async def test_a_hint_does_not_change_a_standard_class(driver, value, hint):
     [
         (defaultdict(lambda: 0, a=1), dict, {"a": 1}),
         (Size.SMALL, str, "s"),
+        (memoryview(b"a"), bytes, b"a"),
         ({Size.SMALL: 1}, dict[str, int], {"s": 1}),
         (type("Markup", (str,), {})("a"), str, "a"),
         (Point(1, 2), tuple, (1, 2)),

@@ -180,7 +180,7 @@ def _base(value: Any) -> Any:
     kind = type(value)
     if kind is bool or hints.is_record_class(kind):
         return None
-    return next((one for one in _BASES if issubclass(kind, one)), None)
+    return bytes if kind is memoryview else next((one for one in _BASES if issubclass(kind, one)), None)
 
 
 def _became(name: str, read: Any) -> Difference:

@@ -9,7 +9,7 @@ import types
 import typing
 from abc import ABCMeta
 from annotationlib import Format
-from collections import abc
+from collections import Counter, OrderedDict, abc, defaultdict
 from contextlib import suppress
 from datetime import date, datetime, time, timedelta
 from decimal import Decimal
@@ -23,6 +23,7 @@ SCALARS = frozenset({type(None), bool, int, float, str, bytes})
 STANDARD: dict[str, Any] = {  # the classes that a note may name without a hint
     kind.__name__: kind for kind in (tuple, set, frozenset, bytearray, datetime, date, time, timedelta, Decimal, UUID)
 }
+MAPPINGS: dict[str, Any] = {kind.__name__: kind for kind in (Counter, OrderedDict, defaultdict, frozendict)}
 SECRETS = frozenset({"Secret", "SecretBytes", "SecretStr"})  # of pydantic
 HOOKS = ("__post_init__", "__attrs_post_init__")
 _DECODED = (*SCALARS, list, dict)

@@ -15,7 +15,7 @@ import itertools
 import operator
 import re
 import sys
-from collections import Counter, OrderedDict, abc, defaultdict, deque
+from collections import abc, defaultdict, deque
 from contextlib import suppress
 from datetime import datetime, time
 from decimal import Decimal
@@ -119,6 +119,8 @@ class Reader:
             return self._collection(value, kind, get_args(hint))
         if self._converter is not None and self._converter.handles(kind):
             return self._converter.decode(kind, _strip(node))
+        if not in_model and kind in hints.MAPPINGS.values():
+            return _mapping(kind, self._collection(value, dict, (*get_args(hint), Any, Any)), _note(node))
         if not (in_model or hints.is_secret(kind)):
             raise TypeError(f"{kind.__name__} needs a converter")
         value, setting = self._as_stored(value, tuple.__class_getitem__(get_args(hint))), _note(node).setting
@@ -156,9 +158,7 @@ class Reader:
             if note.base in ("", "dict") or not (keeps or (kind is frozendict) == (note.base == "frozendict")):
                 return frozendict(items) if kind is frozendict else items
             notice_restored()
-            if note.base == "defaultdict":
-                return defaultdict(instances.FACTORIES[note.factory], items)
-            return {"Counter": Counter, "OrderedDict": OrderedDict, "frozendict": frozendict}[note.base](items)
+            return _mapping(hints.MAPPINGS[note.base], items, note)
         hinted = kind if kind in (tuple, frozenset) else set if kind in _SETS else type(value)
         own = hints.STANDARD.get(note.base, hinted)
         if not (keeps or issubclass(own, kind)):
@@ -475,6 +475,12 @@ def _adjusted(value: datetime | time, note: Note) -> datetime | time:
     if not note.adjusts_text:
         return value
     return value.replace(tzinfo=ZoneInfo(note.zone) if note.zone else value.tzinfo, fold=note.fold)
+
+
+def _mapping(kind: Any, items: dict[Any, Any], note: Note) -> Any:
+    if kind is defaultdict and note.factory not in instances.FACTORIES:
+        raise TypeError("a defaultdict needs a built-in class as its factory, the hint `dict`, or a converter")
+    return defaultdict(instances.FACTORIES[note.factory], items) if kind is defaultdict else kind(items)
 
 
 def _flat_record(node: Noted, hint: Any) -> Any:

@@ -275,6 +275,7 @@ def _note_of_class(kind: Any, typed: bool, bases: bool) -> Note:
         if kind in _OWN_BASES or (hints.is_secret(kind) and hints.package_of(kind) == "pydantic")
         else next(derived, None)
     )
+    base = bytes if kind is memoryview else base
     fields = tuple(kind._fields) if typed and hints.is_named_tuple(kind) else ()
     return Note(_names(kind), typed=typed, base=base.__name__ if bases and base else "", fields=fields)
 
