@@ -15,6 +15,7 @@ import click
 from kvstore.base.errors import Code, KVError
 from kvstore.base.text import counted, visible
 from kvstore.cli.confirm import confirm
+from kvstore.cli.coordination.workflows_shared import failure_of
 from kvstore.cli.records import readable
 from kvstore.cli.render import note, print_json, print_table
 from kvstore.cli.target import Target
@@ -108,7 +109,7 @@ async def change_runs(target: Target, client: Client, selection: Selection, acti
             _print_document(rows, selection)
     summary = ", ".join(f"{count:,} {outcome}" for outcome, count in Counter(row.outcome for row in rows).items())
     if errors:
-        failed = failure.from_error(max(errors, key=lambda one: (not one.definite, one.code not in _OF_ONE_RUN)))
+        failed = failure_of(max(errors, key=lambda one: (not one.definite, one.code not in _OF_ONE_RUN)))
         failed.message = summary
         raise failed
     if not target.json:

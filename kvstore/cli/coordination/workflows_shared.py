@@ -27,6 +27,7 @@ _RUN_HINTS: dict[type, str] = {
 }
 _SCHEDULE_HINTS: dict[type, str] = {
     ScheduleNotFound: "kvctl workflows schedules shows the schedules of this keyspace",
+    RunConflict: _RUN_HINTS[RunConflict],
     UnreadableRecord: "Upgrade kvctl, or remove the schedule with kvctl workflows schedules delete NAME",
 }
 
@@ -62,18 +63,22 @@ async def connect(target: Target, *, schedules: bool = False) -> AsyncIterator[t
     from kvstore.workflows.client import Workflows  # deferred, to keep startup fast
     from kvstore.workflows.errors import PayloadError, PayloadTooLarge
 
-    hints = _SCHEDULE_HINTS if schedules else _RUN_HINTS
     try:
         async with target.client() as client:
             yield client, Workflows(client)
     except PayloadError as error:
         raise CommandFailed("TOO_LARGE" if isinstance(error, PayloadTooLarge) else "INVALID", str(error)) from None
     except KVError as error:
-        failed = failure.from_error(error)
-        failed.hint = next((hint for kind, hint in hints.items() if isinstance(error, kind)), failed.hint)
-        if not error.definite:
-            failed.hint = "Repeat the command, which is safe" if schedules else hints[RunConflict]
-        raise failed from None
+        raise failure_of(error, schedules=schedules) from None
+
+
+def failure_of(error: KVError, *, schedules: bool = False) -> CommandFailed:
+    """With a hint about runs or schedules, in place of the one about keys."""
+    failed, hints = failure.from_error(error), _SCHEDULE_HINTS if schedules else _RUN_HINTS
+    failed.hint = next((hint for kind, hint in hints.items() if isinstance(error, kind)), failed.hint)
+    if not error.definite:
+        failed.hint = "Repeat the command, which is safe" if schedules else hints[RunConflict]
+    return failed
 
 
 async def warn_unserved(client: Client, workflow: str) -> None:
