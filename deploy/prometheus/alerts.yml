@@ -355,6 +355,15 @@ groups:
           description: "The worker's other runs wait meanwhile. Its log names the run."
           runbook: docs/runbooks/failing-runs.md
 
+      - alert: KvstoreStepsNotStopping
+        expr: kvstore_worker_steps_not_stopped{after="5m"} > 0
+        for: 0s
+        labels: {severity: warn}
+        annotations:
+          summary: "{{ $value }} step(s) on {{ $labels.instance }} were asked to stop over 5 minutes ago"
+          description: "Their runs wait for them, even past a timeout. The worker's log and kvctl doctor name the runs."
+          runbook: docs/runbooks/failing-runs.md
+
       - alert: KvstoreWorkersSaturated
         expr: >-
           histogram_quantile(0.5, sum by (job, le) (rate(kvstore_worker_claim_delay_seconds_bucket[5m]))) > 30

@@ -549,6 +549,25 @@ tests:
           - {labels: '{alertname="KvstoreWorkerErrors"}', value: 1}
           - {labels: '{alertname="KvstoreThreadsAbandoned"}', value: 1}
 
+  - name: one step does not stop, while others are only slow to
+    interval: 1m
+    input_series:
+      - {series: 'kvstore_worker_steps_not_stopped{job="workers",instance="w1",after="10s"}', values: "1x10 0x10"}
+      - {series: 'kvstore_worker_steps_not_stopped{job="workers",instance="w1",after="5m"}', values: "0x4 1x5 0x10"}
+      - {series: 'kvstore_worker_steps_not_stopped{job="workers",instance="w2",after="10s"}', values: "3x20"}
+      - {series: 'kvstore_worker_steps_not_stopped{job="workers",instance="w2",after="5m"}', values: "0x20"}
+    promql_expr_test:
+      - expr: count by (instance) (ALERTS{alertname=~"KvstoreStepsNotStopping",alertstate="firing"})
+        eval_time: 4m
+        exp_samples: []
+      - expr: count by (instance) (ALERTS{alertname=~"KvstoreStepsNotStopping",alertstate="firing"})
+        eval_time: 8m
+        exp_samples:
+          - {labels: '{instance="w1"}', value: 1}
+      - expr: count by (instance) (ALERTS{alertname=~"KvstoreStepsNotStopping",alertstate="firing"})
+        eval_time: 15m
+        exp_samples: []
+
   - name: workers lack slots or threads, or claim late
     interval: 1m
     input_series:

@@ -34,3 +34,4 @@ RATE_LIMIT_STARTS_MAX = 1_000_000
 DELAY_SECONDS_MAX = 10 * 365 * 86_400
 TIME_MAX = 10**14 - 1  # in the year 5138
 CRASHES_MAX = 6  # of owners in a row, without a journal write. The run is then paused
+STOP_OVERDUE_SECONDS = 300  # after which doctor and an alert report a step that was asked to stop

@@ -93,6 +93,7 @@ def move(old: Run | None, new: Run) -> list[TxnOperation]:
 def with_status(run: Run, status: Status, now: int, **fields: Any) -> Run:
     """The next record, without the fields that belonged to the previous status."""
     cleared = {"worker": "", "due_at": None, "expires_at": None, "waiting_for": "", "error": None}
+    cleared["stop_asked_at"] = None
     if status in FINISHED:
         fields["ticket"] = None
     return replace(run, status=status, updated_at=now, **(cleared | fields))

@@ -41,6 +41,7 @@ class RunInfo(msgspec.Struct, kw_only=True):
     generation: int = 0  # how often the run has continued as new
     priority: int = 0
     forked_from: str | None = None
+    stop_asked_at: float | None = None  # since when a running run has waited for a step in `waiting_for` to stop
 
 
 class TimelineEntry(msgspec.Struct, kw_only=True):
@@ -156,6 +157,7 @@ def info_of(run: Run, corrections: Corrections) -> RunInfo:
         generation=run.generation,
         priority=run.priority,
         forked_from=run.forked_from or None,
+        stop_asked_at=seconds(run.stop_asked_at, corrections),
     )
 
 

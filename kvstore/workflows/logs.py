@@ -101,5 +101,13 @@ def step_outlasts(run: Run, step: str, seconds: float) -> None:
     log.warning(text, run.id, step, seconds, extra=fields(run.id, run.name))
 
 
+def step_does_not_stop(run: Run, step: str, seconds: float) -> None:
+    text = (
+        "run %r still waits for step %r, which was asked to stop %g s ago. Give the step a `timeout=`, let it check "
+        "`current().cancelled`, or declare it `interruptible=True`. `cancel(force=True)` gives it up and ends the run"
+    )
+    log.warning(text, run.id, step, seconds, extra=fields(run.id, run.name) | {"step": step})
+
+
 def _quoted(failure: Failure) -> str:
     return f"{repr(failure.type)[1:-1]}({failure.message!r})"

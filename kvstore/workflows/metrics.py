@@ -66,6 +66,10 @@ class WorkerMetrics:
         self.abandoned_threads = gauge("abandoned_threads", "Threads still inside a step whose attempt has ended.")
         self.waiting_steps = gauge("steps_waiting_for_thread", "Plain steps that wait for a thread.")
         self.waiting_for_room = gauge("steps_waiting_for_room", "Steps that wait for room on a full disk or quota.")
+        not_stopped = gauge(
+            "steps_not_stopped", "Steps still awaited 10s or 5m after they were asked to stop.", "after"
+        )
+        self.slow_to_stop, self.overdue_to_stop = not_stopped.labels("10s"), not_stopped.labels("5m")
         self.errors = counter("errors", "Failures of the worker's own operations, such as claims and watches.")
         self._paused = gauge("paused_runs", "Paused runs. One worker of each workflow reports them.", "workflow")
         self._at_gates = gauge("runs_at_limit", "Runs that wait for their workflow's limits; likewise.", "workflow")

@@ -365,7 +365,8 @@ async def test_a_cancelled_run_names_its_step_and_force_says_what_it_gives_up(st
         assert await page.is_hidden("#run-force")
         await page.click("#run-cancel")
         await page.click("#confirm-yes")
-        await says(page, "#run-facts", "stopping, waits for step 'transfer'")
+        await says(page, "#run-facts", "waits for step 'transfer'")
+        await says(page, "#run-facts", "asked to stop at")
         await says(page, "#run-facts", "requested")
         assert await page.is_hidden("#run-cancel")
         for answer, status in (("#confirm-no", "running"), ("#confirm-yes", "cancelled")):

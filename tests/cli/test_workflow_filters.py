@@ -102,6 +102,7 @@ def test_retry_continues_past_a_refusal(ctl):
                 worker.runs.result(worker.runs.start(failing, run_id == "a", id=run_id))
     result = ctl("workflows", "retry", "--name", "failing", "--yes", "-o", "json", exit_code=4)
     assert outcomes(json.loads(result.stdout)) == {"a": "refused", "b": "retried", "c": "retried"}
+    assert "workflows show ID" in result.stderr and "revision" not in result.stderr
     assert statuses(ctl) == {"a": "failed", "b": "pending", "c": "pending"}
 
 
@@ -140,7 +141,7 @@ def test_the_awaited_step_is_shown_and_force_asks_before_it_gives_it_up(ctl, mon
             assert begun.acquire(timeout=30)
         for _ in range(2):
             ctl("workflows", "cancel", "a")
-        eventually(lambda: "stopping, waits for step 'transfer'" in ctl("workflows", "list").stdout)
+        eventually(lambda: "waits for step 'transfer', asked" in ctl("workflows", "list").stdout)
         shown = ctl("workflows", "show", "a")
         assert all(part in shown.stdout for part in ("running (cancellation requested)", "for  step 'transfer'"))
         assert "--force" in shown.stderr

@@ -117,7 +117,7 @@ function showRun(run) {
   });
   showRunStream(run);
   if (!run) return;
-  const state = `${identity} ${run.status} ${run.updated_at} ${run.cancel_requested} ${run.waiting_for} ${run.slot_holders}`;
+  const state = `${identity} ${run.status} ${run.updated_at} ${run.cancel_requested} ${run.waiting_for} ${run.stop_asked_at} ${run.slot_holders}`;
   fill(byId("run-facts"), state, () => factList({
     Status: statusPill(run.status), Workflow: run.name, Version: run.version?.toString(), Started: dateTime(run.created_at),
     Duration: el("span", { id: "run-duration" }), Activity: (!run.error || isStopping(run)) && runActivity(run), Parent: run.parent && runLink(run.parent),

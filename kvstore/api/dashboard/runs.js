@@ -75,10 +75,11 @@ function stopPollingRuns() {
   runs.poll = null;
 }
 
-/* A running run waits for something only while it is ending. */
+/* A running run waits for something only while it is ending, or a step should stop. */
 const isStopping = (run) => run.status === "running" && Boolean(run.waiting_for);
 
 function runActivity(run) {
+  if (run.stop_asked_at) return `waits for ${run.waiting_for} on ${run.worker}, asked to stop at ${dateTime(run.stop_asked_at)}`;
   if (isStopping(run)) return `stopping, waits for ${run.waiting_for} on ${run.worker}`;
   if (run.error) return errorText(run.error);
   if (run.status === "pending" && !run.waiting_for) return "waiting for a worker";

@@ -36,7 +36,7 @@ def print_run(run: views.RunDetail) -> None:
         "id": run.id,
         "workflow": run.name if run.version is None else f"{run.name} (version {run.version})",
         "status": run.status + (" (cancellation requested)" if run.cancel_requested and not run.finished_at else ""),
-        "waiting for": run.waiting_for,
+        "waiting for": _waiting_for(run),
         "slots held": ", ".join(run.slot_holders),
         "priority": run.priority,
         "worker": run.worker,
@@ -83,6 +83,8 @@ def print_run(run: views.RunDetail) -> None:
         click.echo("\n" + "\n".join(map(visible, run.error.traceback.rstrip().split("\n"))))
     if run.cancel_requested and run.status == "running" and run.waiting_for:
         note("the cancellation awaits that work: kvctl workflows cancel ID --force gives it up")
+    elif run.stop_asked_at:
+        note("the run waits for that step to stop: kvctl workflows cancel ID --force gives it up and ends the run")
     if run.truncated:
         warn("some entries are not shown, because the run is very large or damaged")
 
@@ -137,13 +139,16 @@ def _print_fields(fields: Mapping[str, object]) -> None:
             click.echo(f"{label:<13}{visible(str(value))}")
 
 
+def _waiting_for(run: views.RunInfo) -> str:
+    asked = f", asked to stop at {_time(run.stop_asked_at)}" if run.stop_asked_at else ""
+    return (run.waiting_for or "") + asked
+
+
 def _activity(run: views.RunInfo) -> str:
-    """A running run waits for something only while it is ending."""
-    return (
-        f"stopping, waits for {run.waiting_for}"
-        if run.status == "running" and run.waiting_for
-        else run.waiting_for or ""
-    )
+    """A running run waits for something only while it is ending, or a step should stop."""
+    if run.status == "running" and run.waiting_for:
+        return f"{'' if run.stop_asked_at else 'stopping, '}waits for {_waiting_for(run)}"
+    return run.waiting_for or ""
 
 
 def _row(entry: views.TimelineEntry) -> tuple[Any, ...]:

@@ -101,6 +101,7 @@ def diagnose(evidence: Evidence) -> list[Finding]:
         doctor_recent.leader_changes,
         doctor_recent.restarts,
         doctor_workflows.paused_runs,
+        doctor_workflows.stopping_runs,
         doctor_workflows.pending_runs,
         doctor_workflows.limited_runs,
         doctor_workflows.late_schedules,
