@@ -91,16 +91,19 @@ async def signal(
         if stored.run.signals_read and (seen := await store.get_record(keys.seen)) and key in Seen(seen.value):
             return False
         if stored.run.status in FINISHED:
-            if await store.get_record(key):
+            if old := await store.get_record(key):
+                _check_repeat(run_id, message, old.value)
                 return False
             raise RunConflict(f"run {run_id!r} cannot receive signals: its status is {stored.run.status}")
         counted = Transition([Compare(keys.signals, "version", "<", SIGNALS_MAX + stored.run.signals_read)], [count])
         done = await store.txn(*new | deliver(stored, message) | counted, [Get(0, key)])
-        if done.failed == 0 and isinstance(old := done.results[0], Found) and (why := decode(Message, old.value).error):
-            raise RunConflict(
-                f"run {run_id!r} rejected the signal with this id, and keeps it for code that can read it. "
-                f"A corrected value needs another id: {why.message}"
-            )
+        if done.failed == 0 and isinstance(earlier := done.results[0], Found):
+            if why := _check_repeat(run_id, message, earlier.value).error:
+                raise RunConflict(
+                    f"run {run_id!r} rejected the signal with this id, and keeps it for code that can read it. "
+                    f"A corrected value needs another id: {why.message}"
+                )
+            break
         if done.failed == 2:
             if not await _note_refusal(store, stored, now):
                 continue
@@ -111,6 +114,13 @@ async def signal(
         if done.failed != 1:
             break
     return done.failed is None
+
+
+def _check_repeat(run_id: str, signal: Message, stored: bytes) -> Message:
+    """Returns the signal that has this one's id. Taking one of another name for a repetition would drop this one."""
+    if (earlier := decode(Message, stored)).name != signal.name:
+        raise RunConflict(f"run {run_id!r} has a signal {earlier.name!r} with this id: give {signal.name!r} another")
+    return earlier
 
 
 async def _note_refusal(store: Store, stored: Stored, now: int) -> bool:

@@ -85,6 +85,8 @@ async def start(store: Store, fork: Fork, *, nonce: str, now: int, trace: str = 
         run = replace(run, claims=1, clean_claim=1)  # so that even an early cancellation goes to a worker, to be undone
     else:
         kept += _inheritance(run, kept, math.inf)
+        if source.run.status == "failed" and not source.run.forked_to:
+            of_source |= Transition([], move(source.run, replace(source.run, forked_to=fork.id)))
     batches = list(_batches(RunKeys(fork.id), kept, contents))
     if len(batches) == 1:
         plans = [of_source | create(run, arguments) | Transition([], batches[0])]

@@ -3,7 +3,8 @@
 The comparison here needs neither type hints nor a codec, so a node can make it. A caller that has the workflow's
 definition makes a closer one: see kvstore.workflows.repeats.
 
-Invariant: inputs that cannot be compared count as the same, so a start that is sent again never conflicts.
+Invariant: a start that is sent again never conflicts, so inputs count as the same if a hint could make them so.
+Invariant: an input that the caller cannot decode came from another caller, and is never taken for a repetition.
 """
 
 from collections.abc import Callable, Iterable, Sequence
@@ -67,14 +68,19 @@ def check_repeat(run: Run, arguments: bytes, stored: Sequence[bytes | None], dif
         )
 
 
+def undecodable() -> OtherArguments:
+    return OtherArguments("the run may have other arguments: they cannot be read without the codec that stored them")
+
+
 def differ_without_hints(first: First, arguments: bytes) -> bool:
     """JSON is compared as it was sent. A Python value differs from it only if no type hint could make them equal."""
-    if not (first.data.startswith(envelope.SEALED) or arguments.startswith(envelope.SEALED)):
-        with suppress(*_UNREADABLE):
-            old, new = _arguments(first.data), _arguments(arguments)
-            if first.hintless and len(old) != len(new):  # otherwise the rest may be defaults
-                return True
-            return not _Comparison().pairs(zip(old, new, strict=False), typed=not first.hintless)
+    if first.data.startswith(envelope.SEALED):
+        raise undecodable()
+    with suppress(*_UNREADABLE):
+        old, new = _arguments(first.data), _arguments(arguments)
+        if first.hintless and len(old) != len(new):  # otherwise the rest may be defaults
+            return True
+        return not _Comparison().pairs(zip(old, new, strict=False), typed=not first.hintless)
     return False
 
 

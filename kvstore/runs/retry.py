@@ -47,9 +47,14 @@ class Branches:
 async def plan_retry(store: Store, stored: Stored, now: int, *, force: bool, depth: int = 0) -> list[Transition]:
     """The transactions to commit, in order. Raises RunConflict."""
     run, keys = stored.run, RunKeys(stored.run.id)
+    if run.forked_to and not force:
+        raise RunConflict(
+            f"run {run.id!r} was continued by its fork {run.forked_to!r}, whose steps a retry would repeat: "
+            "retry the fork, or force the retry"
+        )
     pending = with_status(run, "pending", now, due_at=now, retries=run.retries + 1, retried_at=now, crashes=0)
     resumed = run.status == "paused" and not run.waiting_for  # one that was paused at a gate returns there
-    pending, guard = replace(pending, resumed=resumed), Transition([stored.unchanged()], [])
+    pending, guard = replace(pending, resumed=resumed, forked_to=""), Transition([stored.unchanged()], [])
     last = Transition([], move(run, pending))
     if run.status == "paused" and not (run.error and run.error.position):  # its code did not end
         return [guard | last]

@@ -41,6 +41,7 @@ class RunInfo(msgspec.Struct, kw_only=True):
     generation: int = 0  # how often the run has continued as new
     priority: int = 0
     forked_from: str | None = None
+    forked_to: str | None = None  # of a failed run: its first fork
     stop_asked_at: float | None = None  # since when a running run has waited for a step in `waiting_for` to stop
 
 
@@ -157,6 +158,7 @@ def info_of(run: Run, corrections: Corrections) -> RunInfo:
         generation=run.generation,
         priority=run.priority,
         forked_from=run.forked_from or None,
+        forked_to=run.forked_to or None,
         stop_asked_at=seconds(run.stop_asked_at, corrections),
     )
 

@@ -37,8 +37,8 @@ def differ(
     """`encode` makes `arguments` again, which may run default factories too."""
     try:
         first, arguments = first._replace(data=payloads.open(first.data)), payloads.open(arguments)
-    except CodecError:
-        return False
+    except CodecError as error:
+        raise inputs.undecodable() from error
     if first.data == arguments:
         return False
     if isinstance(workflow, Workflow):

@@ -681,3 +681,22 @@ async def test_a_source_whose_workers_died_in_a_compensation_is_refused(cluster,
     await reach(cluster, runs, "r", "paused")
     with pytest.raises(RunConflict, match="may have been interrupted"):
         await runs.fork("r", from_step="b")
+
+
+@simulated
+async def test_a_failed_run_that_has_been_forked_is_retried_only_by_force(cluster, kv, runs):
+    @workflow
+    async def payout():
+        await a()
+        await b()
+
+    broken.add("b")
+    async with Worker(kv, [payout]):
+        await reach(cluster, runs, source := await runs.start(payout), "failed")
+        broken.clear()
+        await runs.result(repair := await runs.fork(source, from_step="b"))
+        with pytest.raises(RunConflict, match=f"continued by its fork '{repair}'"):
+            await runs.retry(source)
+        assert ((await runs.describe(source)).forked_to, done) == (repair, ["a", "b"])
+        await runs.retry(source, force=True)
+        await runs.result(source)

@@ -33,8 +33,14 @@ async def by_the_body():
         await wait_signal("never")
 
 
+async def with_nothing_left_to_stop():
+    async with asyncio.TaskGroup() as group:
+        await group.create_task(work())
+        group.cancel()
+
+
 @pytest.mark.parametrize("around", [nullcontext, shield])
-@pytest.mark.parametrize("race", [by_a_child, by_a_child_during_the_exit, by_the_body])
+@pytest.mark.parametrize("race", [by_a_child, by_a_child_during_the_exit, by_the_body, with_nothing_left_to_stop])
 @outside_task
 def test_the_code_goes_on_after_the_group(race, around):
     async def code():

@@ -196,9 +196,9 @@ async def test_rest_compares_json_as_it_was_sent(node, kv):
             for other in ([], [{"a": 1}], [{"a": 1, "b": [2, 1]}], [{"a": "1", "b": [1, 2]}]):
                 assert await post(other, **headers) == (412, "other_arguments")
         await Workflows(kv, codec=Encryption()).start("take", 1, id="encoded")
-        assert await post([2], "encoded") == (200, None)
+        assert await post([1], "encoded") == (412, "other_arguments")
     assert await conflicts(Workflows(kv).start(taking(dict), {"a": 2, "b": [1, 2]}, id="a"))
-    assert await Workflows(kv, codec=Encryption()).start("take", 2, id="encoded") == "encoded"  # another key
+    assert await conflicts(Workflows(kv, codec=Encryption()).start("take", 1, id="encoded"))  # another key
 
 
 @on_node
@@ -254,3 +254,14 @@ async def test_a_full_quota_does_not_hide_the_first_start(cluster, kv, runs):
         assert [await conflicts(Workflows(hasty).start(job, value, id="a")) for value in (1, 2)] == [False, True]
         with pytest.raises(QuotaExceeded):
             await Workflows(hasty).start(job, 1, id="b")
+
+
+@simulated
+async def test_a_signal_with_a_used_id_and_another_name_is_refused(cluster, kv, runs):
+    await runs.start("order", id="a")
+    assert await runs.signal("a", "authorized", signal_id="payment-7")
+    for _ in ("pending", "cancelled"):
+        assert not await runs.signal("a", "authorized", signal_id="payment-7")
+        with pytest.raises(RunConflict, match="has a signal 'authorized' with this id"):
+            await runs.signal("a", "captured", signal_id="payment-7")
+        await runs.cancel("a")

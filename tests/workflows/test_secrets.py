@@ -21,6 +21,7 @@ from kvstore.workflows import (
     publish,
     sleep,
     step,
+    wait_signal,
     workflow,
 )
 from kvstore.workflows.testing import step_context
@@ -165,7 +166,7 @@ async def test_an_exception_stores_one_only_through_a_codec(cluster, kv, runs):
 
 
 @simulated
-async def test_validation_adds_no_secret_to_those_that_were_sent_as_plain_data(cluster, kv, runs):
+async def test_validation_stores_no_secret_without_a_codec(cluster, kv, runs):
     class Settings(pydantic.BaseModel):
         password: SecretStr = pydantic.Field(default_factory=lambda: SecretStr(PASSWORD))
 
@@ -175,10 +176,28 @@ async def test_validation_adds_no_secret_to_those_that_were_sent_as_plain_data(c
         return settings.password.get_secret_value()[0]
 
     async with Worker(kv, [flow]):
-        assert await runs.result(await runs.start("flow", {"password": "sent"})) == "s"
         with pytest.raises(RunPaused, match="CodecRequired"):
             await runs.result(await runs.start("flow", {}))
     assert not await is_readable(kv)
+
+
+@simulated
+async def test_plain_data_becomes_a_secret_only_if_it_has_passed_a_codec(cluster, kv, runs):
+    @workflow
+    async def flow(login: Login) -> str:
+        token = await wait_signal("token", type=SecretStr)
+        return login.password.get_secret_value() + token.get_secret_value()
+
+    for options in ({}, {"codec": Xor()}):
+        async with Worker(kv, [flow], **options):
+            with pytest.raises(RunPaused, match="CodecRequired"):
+                await runs.result(await runs.start("flow", {"password": "a"}))
+    async with Worker(kv, [flow], codec=Xor()) as worker:
+        run_id = await worker.runs.start("flow", {"password": "a"})
+        await runs.signal(run_id, "token", "open")
+        await worker.runs.signal(run_id, "token", "b")
+        assert await worker.runs.result(run_id) == "ab"
+        assert "sent without a codec" in str((await worker.runs.describe(run_id)).signals[0].rejected)
 
 
 @simulated

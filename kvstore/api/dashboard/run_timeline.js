@@ -123,7 +123,8 @@ function showRun(run) {
     Duration: el("span", { id: "run-duration" }), Activity: (!run.error || isStopping(run)) && runActivity(run), Parent: run.parent && runLink(run.parent),
     Cancellation: run.cancel_requested && !run.finished_at && "requested", Retries: run.retries, "Kept until": run.expires_at && dateTime(run.expires_at),
     Priority: run.priority, "Slots held by": run.slot_holders?.length && el("div", { class: "tags" }, ...run.slot_holders.map((id) => runLink(id))),
-    "Forked from": run.forked_from && runLink(run.forked_from), Generation: run.generation, Tags: tagLinks(run).length && el("div", { class: "tags" }, ...tagLinks(run)),
+    "Forked from": run.forked_from && runLink(run.forked_from), "Forked to": run.forked_to && runLink(run.forked_to),
+    Generation: run.generation, Tags: tagLinks(run).length && el("div", { class: "tags" }, ...tagLinks(run)),
   }));
   setText(byId("run-duration"), elapsed(runEnd(run) - run.created_at));
   fill(byId("run-error"), state, () => (run.error ? [

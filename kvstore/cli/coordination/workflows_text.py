@@ -42,6 +42,7 @@ def print_run(run: views.RunDetail) -> None:
         "worker": run.worker,
         "parent": run.parent,
         "forked from": run.forked_from,
+        "forked to": run.forked_to,
         "tags": ", ".join(f"{name}={value}" for name, value in run.tags.items()),
         "generation": run.generation,
         "started": _time(run.created_at),

@@ -179,12 +179,13 @@ class CancellableTask(asyncio.Task[Any]):
         cast(Loop, self.get_loop()).after_cancellation()
         ended = [request for request in self._requests if request.has_ended]
         self._requests = tuple(request for request in self._requests if request not in ended)
-        if ended:
-            passing = any(one.state == "raised" and one.made > ended[-1].scope for one in self._requests)
-            return len(self._requests) if passing else 0
-        if self._requests:
+        if not ended and self._requests:
             self._requests, self._withdrawn = self._requests[:-1], self._requests[-1]
-        return len(self._requests)
+        if self is asyncio.current_task(self.get_loop()):
+            while super().uncancel():  # a group that its body has just cancelled may end without a wait that raises
+                pass
+        passing = not ended or any(one.state == "raised" and one.made > ended[-1].scope for one in self._requests)
+        return len(self._requests) if passing else 0
 
     def note_trouble(self) -> None:
         """Something has failed or expired, so the task's cancellation can no longer be caught, if it has one."""

@@ -10,6 +10,10 @@ from kvstore.workflows.errors import CodecError, PayloadError
 from kvstore.workflows.values import hints
 
 REMEDY = "Pass a `codec` to every Worker and Workflows, or let the step that needs the secret fetch it"
+SENT_REMEDY = (
+    "Whoever may read the run can see it: delete the run, and send the secret through a Workflows that has the codec. "
+    "If it may be readable, change its hint to `str`"
+)
 
 
 class CodecRequired(CodecError, PayloadError):
