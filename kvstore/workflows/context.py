@@ -22,7 +22,7 @@ Emitter = Callable[[str, bytes], Future[None] | None]  # the step must wait for 
 class AttemptState:
     """The part of a context that changes during an attempt. This base class has no worker, and stores nothing."""
 
-    dropped = ""  # a step or child that the attempt has called, and never awaited
+    dropped = ""  # a call that the attempt has made, and never awaited
 
     def __init__(self, details: Any = None, *, cancelled: bool = False) -> None:
         self._details = details

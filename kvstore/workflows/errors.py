@@ -56,7 +56,7 @@ def is_deliberate(error: BaseException) -> bool:
 
 
 class DroppedCall(WorkflowError):
-    """A step has called another without awaiting it, so that one never ran. It fails the step, without a retry."""
+    """A step has made a call without awaiting it. It fails the step without a retry, and pauses the run like a bug."""
 
 
 class CodecError(WorkflowError):

@@ -7,6 +7,7 @@ from zoneinfo import ZoneInfo
 
 import msgspec
 import pydantic
+from cryptography.fernet import Fernet
 
 from kvstore.runs import records
 from kvstore.runs.keys import RunKeys
@@ -67,6 +68,12 @@ class MoneyConverter:
 
     def decode(self, kind, stored):
         return kind(stored)
+
+
+class Encryption:
+    def __init__(self):
+        cipher = Fernet(Fernet.generate_key())
+        self.encode, self.decode = cipher.encrypt, cipher.decrypt
 
 
 class Xor:

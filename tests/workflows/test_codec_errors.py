@@ -32,8 +32,7 @@ from kvstore.workflows import (
 )
 from kvstore.workflows.engine.execution import Execution
 from tests.workflows import spans
-from tests.workflows.payloads import Money, MoneyConverter
-from tests.workflows.test_repeated_starts import Encryption
+from tests.workflows.payloads import Encryption, Money, MoneyConverter
 
 spans = spans.spans
 pytestmark = pytest.mark.asyncio(loop_scope="module")

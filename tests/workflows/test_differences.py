@@ -1,46 +1,15 @@
 """The check of a value agrees with a comparison of reprs, for random values under exact and vague hints."""
 
-import dataclasses
-import enum
 import random
-from datetime import date, timedelta
 from decimal import Decimal
 from typing import Any
-from uuid import UUID
 
 import pytest
 
 from kvstore.runs import json_numbers
 from kvstore.workflows.values import differences, payload
-from tests.workflows.payloads import TOKYO, Cat, Yes, signature
-
-Size = enum.Enum("Size", "S")
-LEAVES = [None, True, 7, 0.5, "text", b"x", Decimal("1.10"), UUID(int=5), date(2030, 1, 1), timedelta(1), TOKYO, Size.S]
-LEAVES += [Yes("a"), Cat(name="a")]
-
-
-def draw(rng, depth):
-    """A value, its exact hint, and a hint in which some parts are `Any`."""
-    form = rng.choice(["leaf", list, tuple, dict, set, "keys", "record"]) if depth else "leaf"
-    if form == "leaf":
-        exact = vague = type(value := rng.choice(LEAVES))
-    elif form in (set, "keys"):
-        kind = type(member := rng.choice(LEAVES[2:12]))
-        value, origin, more = ({member}, set, ()) if form is set else ({member: 1}, dict, (int,))
-        exact, vague = origin[kind, *more], origin[rng.choice([kind, Any]), *more]
-    elif form is tuple:
-        value, exacts, vagues = zip(draw(rng, depth - 1), draw(rng, depth - 1), strict=True)
-        exact, vague = tuple[exacts], tuple[vagues]
-    else:
-        part, exact, vague = draw(rng, depth - 1)
-        if form == "record":
-            exact = vague = dataclasses.make_dataclass(f"Record{rng.getrandbits(32)}", [("part", exact)])
-            value = exact(part)
-        elif form is list:
-            value, exact, vague = [part, part], list[exact], list[vague]
-        else:
-            value, exact, vague = {"key": part}, dict[str, exact], dict[str, vague]
-    return value, exact, Any if rng.random() < 0.2 else vague
+from tests.workflows.payloads import signature
+from tests.workflows.samples import draw
 
 
 @pytest.mark.parametrize("seed", range(4))

@@ -106,6 +106,32 @@ async def test_a_run_does_not_complete_without_its_work(driver, code):
 
 
 @driven
+async def test_a_call_that_is_taken_for_its_result_pauses_the_run_before_it_acts(driver):
+    @workflow
+    async def payout():
+        approved = do("check")
+        if approved:
+            await do("pay")
+
+    record = await driver.execute(await driver.start(payout), payout)
+    assert (record.status, done) == ("paused", [])
+
+
+@pytest.mark.parametrize(("strict", "status"), [(None, "paused"), (False, "completed")])
+@driven
+async def test_a_step_that_drops_any_coroutine_fails_unless_the_checks_are_off(driver, strict, status):
+    @step
+    async def pay():
+        asyncio.sleep(0)
+
+    @workflow(strict=strict)
+    async def order():
+        await pay()
+
+    assert (await driver.execute(await driver.start(order), order)).status == status
+
+
+@driven
 async def test_adding_the_await_continues_the_run(driver):
     @workflow
     async def order():
@@ -218,5 +244,5 @@ async def test_a_step_that_drops_a_call_fails_at_once(driver, kind):
         await checkout()
 
     record = await driver.execute(await driver.start(order), order)
-    assert (record.status, record.error.type, done) == ("failed", "DroppedCall", ["attempt", "release"])
+    assert (record.status, record.error.type, done) == ("paused", "DroppedCall", ["attempt"])
     assert await driver.kv.get("checkout") is None

@@ -187,7 +187,7 @@ async def test_compensations_overtake_a_blocked_thread_only_by_force(cluster, kv
         events.append("returned")
 
     plain, undo = step(block), step(lambda: events.append("undone"), name="undo")
-    steps = {"timed": step(block, timeout=14), "interruptible": step(block, interruptible=True)}
+    steps = {"timed": step(block, timeout=14, retries=0), "interruptible": step(block, interruptible=True)}
 
     @step(retries=0)
     async def fail():
@@ -214,7 +214,7 @@ async def test_compensations_overtake_a_blocked_thread_only_by_force(cluster, kv
             await asyncio.sleep(1)
             if kind != "fail only":
                 await runs.cancel(run_id, force=kind == "forced")
-            with pytest.raises(RunFailed if "fail" in kind else RunCancelled):
+            with pytest.raises(RunFailed if "fail" in kind or seconds == 16 else RunCancelled):
                 await runs.result(run_id)
             assert metric(worker, "abandoned_threads") == overtaken
             await asyncio.sleep(4 * overtaken)

@@ -519,7 +519,7 @@ async def test_a_commit_that_fails_after_the_timeout_fails_only_its_step(cluster
 
 
 @simulated
-async def test_a_rollback_outlasts_a_second_cancellation_and_a_shutdown(cluster, kv, runs):
+async def test_a_rollback_outlasts_an_interruption_and_a_shutdown(cluster, kv, runs):
     @asynccontextmanager
     async def rolling_back():
         try:
@@ -533,7 +533,7 @@ async def test_a_rollback_outlasts_a_second_cancellation_and_a_shutdown(cluster,
         yield
         events.append("closed")
 
-    @step(timeout=1)
+    @step(timeout=1, interruptible=True)
     async def hang():
         await asyncio.sleep(3600)
 

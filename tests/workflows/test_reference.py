@@ -2,13 +2,15 @@
 
 import asyncio
 import re
+import sys
 from decimal import Decimal
 from pathlib import Path
+from types import SimpleNamespace
+from unittest import mock
 
 import pytest
 from pydantic import SecretStr
 
-import kvstore.workflows
 from kvstore.testing import ThreadedCluster
 from kvstore.workflows import (
     PayloadError,
@@ -45,10 +47,11 @@ def stub(name, seconds=0):
     return step(function, name=name, retries=0)
 
 
-def example(rule, **given):
+def example(rule):
+    """Its steps stand in for those of the page's shop.py, so that they can be slow and can fail."""
     steps = {name: stub(name) for name in ("release", "charge", "refund", "pay_driver", "ship", "log_in")}
-    names = vars(kvstore.workflows) | steps | {"reserve": stub("reserve", 30), "__name__": __name__} | given
-    exec(EXAMPLES[rule], names := names | {"Decimal": Decimal, "SecretStr": SecretStr})
+    with mock.patch.dict(sys.modules, shop=SimpleNamespace(reserve=stub("reserve", 30), **steps)):
+        exec(EXAMPLES[rule], names := {"__name__": __name__})
     return names
 
 
@@ -133,8 +136,8 @@ def test_forks_streams_and_schedules():
         runs.result(runs.start(order, 5, id="order-17"))
         broken.add("ship")
         with pytest.raises(RunPaused):
-            example("Forks", runs=runs)
+            example("Forks")["ship_again"](runs, "order-17")
         assert done == ["charge", "ship"]
-        assert example("Streams", runs=runs, run_id=runs.start(chat))["text"] == "Pay 100 euros."
-        example("Schedules", runs=runs)
+        assert example("Streams")["answer"](runs, runs.start(chat)) == "Pay 100 euros."
+        example("Schedules")["subscribe"](runs, "ada")
         assert runs.describe_schedule("digest/ada").timezone == "Asia/Calcutta"

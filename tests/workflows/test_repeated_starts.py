@@ -13,13 +13,12 @@ import attrs
 import pydantic
 import pytest
 import pytest_asyncio
-from cryptography.fernet import Fernet
 
 from kvstore.client import QuotaExceeded, SyncClient
 from kvstore.runs.keys import RunKeys
 from kvstore.testing import LocalCluster
 from kvstore.workflows import RunConflict, Worker, Workflows, continue_as_new, workflow
-from tests.workflows.payloads import Money, MoneyConverter, No, Yes
+from tests.workflows.payloads import Encryption, Money, MoneyConverter, No, Yes
 from tests.workflows.quotas import fill
 from tests.workflows.simulated import job, simulated
 
@@ -37,12 +36,6 @@ async def kv(node):
     async with node.client() as client:
         await client.delete_range(all=True)
         yield client
-
-
-class Encryption:
-    def __init__(self):
-        cipher = Fernet(Fernet.generate_key())
-        self.encode, self.decode = cipher.encrypt, cipher.decrypt
 
 
 @dataclass

@@ -188,11 +188,11 @@ async def test_plain_data_becomes_a_secret_only_if_it_has_passed_a_codec(cluster
         token = await wait_signal("token", type=SecretStr)
         return login.password.get_secret_value() + token.get_secret_value()
 
-    for options in ({}, {"codec": Xor()}):
+    for options in ({}, {"codec": Xor(7)}):
         async with Worker(kv, [flow], **options):
             with pytest.raises(RunPaused, match="CodecRequired"):
                 await runs.result(await runs.start("flow", {"password": "a"}))
-    async with Worker(kv, [flow], codec=Xor()) as worker:
+    async with Worker(kv, [flow], codec=Xor(7)) as worker:
         run_id = await worker.runs.start("flow", {"password": "a"})
         await runs.signal(run_id, "token", "open")
         await worker.runs.signal(run_id, "token", "b")

@@ -22,9 +22,8 @@ from kvstore.workflows import PayloadError, Worker, Workflows, publish, sleep, s
 from kvstore.workflows.values import checks, differences, payload, plans
 from tests.workflows.driver import driven
 from tests.workflows.payloads import BERLIN, TOKYO, Cat, Yes, payloads_of_0_6, routes, signature
+from tests.workflows.samples import PRICE, Loose, Priced, draw, fetching
 from tests.workflows.simulated import reach, simulated
-from tests.workflows.test_differences import draw
-from tests.workflows.test_strict import PRICE, Loose, Priced, fetching
 
 LEAVES = [None, True, 1, -0.5, "", "1.10", b"x", Decimal("1.10"), Decimal("-1E+30"), UUID(int=5), date(2030, 1, 1)]
 LEAVES += [timedelta(-1, 2, 3), time(1, 2), time(1, 2, tzinfo=BERLIN), datetime(2030, 1, 1, fold=1), TOKYO]

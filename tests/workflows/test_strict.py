@@ -36,9 +36,9 @@ from kvstore.workflows.values import copies
 from tests.workflows.driver import driven
 from tests.workflows.payloads import TOKYO, Cat, Money, MoneyConverter, No, Xor, Yes, as_of_0_6
 from tests.workflows.payloads import signature as signature_of
+from tests.workflows.samples import PRICE, Loose, Priced, fetching
 from tests.workflows.simulated import reach, simulated
 
-PRICE = Decimal("19.99")
 VOTE = Yes("a")  # only a hint restores it
 
 
@@ -52,32 +52,6 @@ class Named(TypedDict):
 
 class Row(Named):
     count: int
-
-
-@dataclasses.dataclass
-class Loose:
-    price: Any
-
-
-@dataclasses.dataclass
-class Priced:
-    price: Decimal
-
-
-def fetching(value, hint, effects, seen, *, transactional=False, **options):
-    async def fetch(*txn):
-        effects.append(1)
-        return value
-
-    fetch.__annotations__ = {"return": hint}
-    fetch = step(fetch, transactional=transactional)
-
-    @workflow(**options)
-    async def flow() -> None:
-        seen.append(await fetch())
-        await sleep(60)
-
-    return flow
 
 
 CHANGES = [

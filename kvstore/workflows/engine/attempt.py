@@ -379,7 +379,7 @@ class Attempt:
         if self._awaited is None or self._progress.saw_cancellation:
             raise _Withdrawn
         if dropped := self._state.dropped:
-            advice = "Await it in an async step, or call its `function` attribute in a plain one"
+            advice = "Await it. In a plain step, call another step through its `function` attribute"
             raise DroppedCall(f"step {self._step.name!r} calls {dropped}, but never awaits it. {advice}")
         if result is not None and not inspect.isawaitable(result):  # the hook may yet change it, so this is a trial
             self._step.signature.encode_result(result, self._journal.payloads)

@@ -6,10 +6,19 @@ from msgspec.structs import replace
 
 from kvstore.runs.records import Failure
 from kvstore.runs.retry import OWN_CODE
-from kvstore.workflows.errors import FailRun
+from kvstore.workflows.errors import DroppedCall, FailRun
 
 # Python raises these for wrong code, so they are bugs in a step too. Subclasses belong to libraries and mean more.
-_WRONG_CODE = (NameError, UnboundLocalError, AttributeError, TypeError, ImportError, ModuleNotFoundError, SyntaxError)
+_WRONG_CODE = (
+    NameError,
+    UnboundLocalError,
+    AttributeError,
+    TypeError,
+    ImportError,
+    ModuleNotFoundError,
+    SyntaxError,
+    DroppedCall,
+)
 
 
 class Causes:

@@ -10,6 +10,7 @@ import asyncio
 import gc
 import inspect
 import threading
+from collections.abc import Coroutine, Generator
 from typing import Any
 
 from kvstore.workflows.context import CURRENT
@@ -17,6 +18,44 @@ from kvstore.workflows.engine import asyncio_internals
 
 _CALLS = ("step ", "workflow ")  # the beginnings of the names that definitions give their coroutines
 _collector: int | None = None  # the thread that is collecting garbage
+
+
+class _CallCoroutine(Coroutine[Any, Any, Any]):
+    """The coroutine of a step or child in workflow code. A plain one is true, so `if check():` would go on to act."""
+
+    __slots__ = ("_work",)
+
+    def __init__(self, work: Coroutine[Any, Any, Any]) -> None:
+        self._work = work
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(self._work, name)
+
+    def __repr__(self) -> str:
+        return repr(self._work)
+
+    def __bool__(self) -> bool:
+        if (note := getattr(asyncio._get_running_loop(), "note_dropped", None)) is not None:
+            note(name_of(self._work), certain=True)
+        return True
+
+    def __await__(self) -> Generator[Any, None, Any]:
+        return self._work.__await__()
+
+    def send(self, value: Any) -> Any:
+        return self._work.send(value)
+
+    def throw(self, error: Any, *_: Any) -> Any:
+        return self._work.throw(error)
+
+    def close(self) -> None:
+        self._work.close()
+
+
+def as_call[R](work: Coroutine[Any, Any, R], label: str) -> Coroutine[Any, Any, R]:
+    """The error for a call that is never awaited shows the label."""
+    work.__qualname__ = label  # type: ignore[attr-defined]
+    return _CallCoroutine(work) if hasattr(asyncio._get_running_loop(), "note_dropped") else work
 
 
 def is_call(work: object) -> bool:
@@ -38,7 +77,7 @@ def _report(work: object) -> bool:
         return False
     if (note := getattr(asyncio._get_running_loop(), "note_dropped", None)) is not None:
         note(name_of(work))
-    elif is_call(work) and (context := CURRENT.get()) is not None and context.attempt:
+    elif (context := CURRENT.get()) and context.attempt and (is_call(work) or context.payloads.checks.strict):
         context.progress.dropped = name_of(work)
     return note is not None
 

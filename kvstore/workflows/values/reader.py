@@ -123,6 +123,7 @@ class Reader:
             return _mapping(kind, self._collection(value, dict, (*get_args(hint), Any, Any)), _note(node))
         if not (in_model or hints.is_secret(kind)):
             raise TypeError(f"{kind.__name__} needs a converter")
+        self.validated |= not (in_model or isinstance(node, Noted))  # plain data becomes a secret
         value, setting = self._as_stored(value, tuple.__class_getitem__(get_args(hint))), _note(node).setting
         if setting is not None:
             value = deque(value, setting) if isinstance(value, list) else re.compile(value, setting)
