@@ -185,6 +185,7 @@ def _require_replaceable(source: Run, contents: Contents, kept: list[Entry]) -> 
     """The fork ends its paused source, so nobody would ever undo work that the fork does not know."""
     positions = {entry.position for entry in kept}
     children = {one.id for one in contents.inbox if (one.kind, one.name) == ("child", "completed")}
+    read = {entry.ref for entry in contents.journal.values() if entry.kind == "signal"}
     discarded = (
         entry
         for entry in contents.journal.values()
@@ -198,6 +199,8 @@ def _require_replaceable(source: Run, contents: Contents, kept: list[Entry]) -> 
         problem = f"is a child of {source.parent.id!r}, which would not get the fork's result"
     elif entry := next(discarded, None):
         problem = f"has completed {entry.kind} {entry.name!r}, which the fork would neither keep nor undo"
+    elif signal := next((one for one in contents.inbox if one.kind == "signal" and one.id not in read), None):
+        problem = f"has accepted the signal {signal.name!r}, which the fork would not get"
     elif source.error and source.error.type in ("WorkerCrashed", "RunStuck"):
         problem = "may have been interrupted in a step or a compensation, which the fork would not know"
     else:

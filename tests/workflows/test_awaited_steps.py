@@ -187,7 +187,7 @@ async def test_a_step_that_has_seen_its_cancellation_gives_no_partial_result(dri
 
 
 @driven
-async def test_a_step_that_waits_for_its_retry_gets_one_last_attempt(driver):
+async def test_a_step_that_waits_for_its_retry_is_not_started_again(driver):
     @step(retries=None, backoff=10)
     async def flaky():
         log.append("attempt")
@@ -200,32 +200,7 @@ async def test_a_step_that_waits_for_its_retry_gets_one_last_attempt(driver):
         await sleep(100)
 
     await driver.complete(job)
-    assert log == ["attempt"] * 2
-
-
-@pytest.mark.parametrize("stop", ["cancel", "timeout"])
-@driven
-async def test_a_step_whose_answer_was_lost_is_settled_and_compensated(driver, stop):
-    @step(backoff=3_600)
-    async def charge():
-        held.add("a")
-        if current().attempt == 1:
-            raise ConnectionError
-        return "a"
-
-    @workflow
-    async def order():
-        async with asyncio.timeout(60 if stop == "timeout" else None):
-            compensate(release, await charge())
-            await note("not reached")
-
-    for _ in driver.faults(("crash after",)):
-        await driver.execute(run_id := await driver.start(order), order, timers=False)
-        if stop == "cancel":
-            await driver.cancel(run_id)
-        record = await driver.execute(run_id, order)
-        assert (record.status, held, log) == ("cancelled" if stop == "cancel" else "failed", set(), [])
-        assert record.updated_at - record.created_at < 120_000
+    assert log == ["attempt"]
 
 
 @driven

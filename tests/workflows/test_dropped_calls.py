@@ -6,7 +6,7 @@ from contextlib import suppress
 
 import pytest
 
-from kvstore.workflows import compensate, continue_as_new, sleep, step, wait_signal, workflow
+from kvstore.workflows import compensate, continue_as_new, patched, sleep, step, wait_signal, workflow
 from tests.workflows.driver import driven
 
 pytestmark = pytest.mark.filterwarnings("ignore:coroutine .* was never awaited")
@@ -105,12 +105,14 @@ async def test_a_run_does_not_complete_without_its_work(driver, code):
     assert (record.status, "never awaits it" in record.error.message) == ("paused", True)
 
 
+@pytest.mark.parametrize("call", [lambda: do("check"), child, lambda: wait_signal("approved"), lambda: patched("new")])
+@pytest.mark.parametrize("test", [bool, lambda answer: answer != "rejected"])
 @driven
-async def test_a_call_that_is_taken_for_its_result_pauses_the_run_before_it_acts(driver):
+async def test_a_call_that_is_taken_for_its_result_pauses_the_run_before_it_acts(driver, call, test):
     @workflow
     async def payout():
-        approved = do("check")
-        if approved:
+        answer = call()
+        if test(answer):
             await do("pay")
 
     record = await driver.execute(await driver.start(payout), payout)

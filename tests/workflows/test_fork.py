@@ -700,3 +700,19 @@ async def test_a_failed_run_that_has_been_forked_is_retried_only_by_force(cluste
         assert ((await runs.describe(source)).forked_to, done) == (repair, ["a", "b"])
         await runs.retry(source, force=True)
         await runs.result(source)
+
+
+@simulated
+async def test_a_paused_run_with_an_unread_signal_is_forked_only_by_force(cluster, kv, runs):
+    @workflow(on_error="pause")
+    async def order():
+        await b()
+        await wait_signal("paid")
+
+    broken.add("b")
+    async with Worker(kv, [order]):
+        await reach(cluster, runs, source := await runs.start(order), "paused")
+        await runs.signal(source, "paid")
+        with pytest.raises(RunConflict, match="has accepted the signal 'paid'"):
+            await runs.fork(source, from_step="b")
+        await runs.fork(source, from_step="b", force=True)

@@ -24,7 +24,7 @@ TENANT = contextvars.ContextVar("tenant", default=None)
 @step(retries=1, backoff=0)
 async def on_loop(fails):
     if fails:
-        raise KeyError
+        raise LookupError
     return TENANT.get()
 
 
@@ -46,7 +46,7 @@ async def flow(fails=False):
 @contextmanager
 def plain_hook(context):
     token = TENANT.set(context.step)
-    with suppress(KeyError):
+    with suppress(LookupError):
         yield
     TENANT.reset(token)
 
@@ -63,7 +63,7 @@ async def test_a_hook_surrounds_every_kind_of_step_and_hides_no_failure(cluster,
     for hook in (plain_hook, async_hook):
         async with Worker(kv, [flow], around_step=hook):
             assert await runs.result(await runs.start(flow)) == ["on_loop", "on_thread", "in_transaction"]
-            with pytest.raises(RunFailed, match="KeyError"):
+            with pytest.raises(RunFailed, match="LookupError"):
                 await runs.result(await runs.start(flow, True))
 
 

@@ -190,7 +190,7 @@ async def test_plain_data_becomes_a_secret_only_if_it_has_passed_a_codec(cluster
 
     for options in ({}, {"codec": Xor(7)}):
         async with Worker(kv, [flow], **options):
-            with pytest.raises(RunPaused, match="CodecRequired"):
+            with pytest.raises(RunPaused, match="Whoever may read the run can see it"):
                 await runs.result(await runs.start("flow", {"password": "a"}))
     async with Worker(kv, [flow], codec=Xor(7)) as worker:
         run_id = await worker.runs.start("flow", {"password": "a"})

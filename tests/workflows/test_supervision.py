@@ -348,7 +348,7 @@ async def test_forked_children_neither_signal_the_worker_nor_run_its_code(cluste
     loop.add_signal_handler(signal.SIGTERM, signals.append, 1)
     try:
         async with cluster.client() as kv, Worker(kv, [forking], lease_ttl=TTL) as worker:
-            assert await worker.runs.result(await worker.runs.start(forking)) == [-signal.SIGTERM, 7]
+            assert await worker.runs.result(await worker.runs.start(forking)) == (-signal.SIGTERM, 7)
     finally:
         loop.remove_signal_handler(signal.SIGTERM)
     assert not signals

@@ -14,6 +14,8 @@ _WRONG_CODE = (
     UnboundLocalError,
     AttributeError,
     TypeError,
+    KeyError,
+    IndexError,
     ImportError,
     ModuleNotFoundError,
     SyntaxError,

@@ -7,10 +7,11 @@ Invariant: only a coroutine whose last reference the running code drops counts. 
 """
 
 import asyncio
+import functools
 import gc
 import inspect
 import threading
-from collections.abc import Coroutine, Generator
+from collections.abc import Awaitable, Callable, Coroutine, Generator
 from typing import Any
 
 from kvstore.workflows.context import CURRENT
@@ -21,7 +22,7 @@ _collector: int | None = None  # the thread that is collecting garbage
 
 
 class _CallCoroutine(Coroutine[Any, Any, Any]):
-    """The coroutine of a step or child in workflow code. A plain one is true, so `if check():` would go on to act."""
+    """The coroutine of a call in workflow code. A plain one is true, so `if check():` would go on to act."""
 
     __slots__ = ("_work",)
 
@@ -39,6 +40,11 @@ class _CallCoroutine(Coroutine[Any, Any, Any]):
             note(name_of(self._work), certain=True)
         return True
 
+    def __eq__(self, other: object) -> bool:
+        return self is other if isinstance(other, Awaitable) else not self
+
+    __hash__ = object.__hash__
+
     def __await__(self) -> Generator[Any, None, Any]:
         return self._work.__await__()
 
@@ -52,10 +58,21 @@ class _CallCoroutine(Coroutine[Any, Any, Any]):
         self._work.close()
 
 
-def as_call[R](work: Coroutine[Any, Any, R], label: str) -> Coroutine[Any, Any, R]:
+def as_call[R](work: Coroutine[Any, Any, R], label: str = "") -> Coroutine[Any, Any, R]:
     """The error for a call that is never awaited shows the label."""
-    work.__qualname__ = label  # type: ignore[attr-defined]
+    if label:
+        work.__qualname__ = label  # type: ignore[attr-defined]
     return _CallCoroutine(work) if hasattr(asyncio._get_running_loop(), "note_dropped") else work
+
+
+def answering[**P, R](function: Callable[P, Coroutine[Any, Any, R]]) -> Callable[P, Coroutine[Any, Any, R]]:
+    """Decorates a primitive by whose result workflow code decides."""
+
+    @functools.wraps(function)
+    def call(*args: P.args, **kwargs: P.kwargs) -> Coroutine[Any, Any, R]:
+        return as_call(function(*args, **kwargs))
+
+    return inspect.markcoroutinefunction(call)
 
 
 def is_call(work: object) -> bool:

@@ -113,8 +113,8 @@ class Stops:
         """Whether a step may start and go on although a stop is due."""
         return call in self.cleanup or call.is_shielded
 
-    def holds_back(self, call: WorkflowCall) -> bool:
-        return self.due() is not None and not (call.is_shielded or is_cleanup(call.sites))
+    def holds_back(self, child: WorkflowCall) -> bool:
+        return self.due() is not None and not (child.is_shielded or is_cleanup(child.sites))
 
     def _end_of_waits(self, stop: Stop, waiting: Iterable[WorkflowCall]) -> int | None:
         """The next end of a wait in cleanup. The limit follows from stored times, since the run may suspend."""
