@@ -133,6 +133,23 @@ async def test_a_step_that_drops_any_coroutine_fails_unless_the_checks_are_off(d
     assert (await driver.execute(await driver.start(order), order)).status == status
 
 
+@pytest.mark.parametrize("force", [False, True])
+@pytest.mark.parametrize("goes_on", [False, True])
+@driven
+async def test_a_cancellation_rolls_the_paused_run_back(driver, goes_on, force):
+    @workflow
+    async def order():
+        compensate(do, "release")
+        await do("reserve")
+        do("charge")
+        if goes_on:
+            await do("ship")
+
+    await driver.execute(run_id := await driver.start(order), order)
+    await driver.cancel(run_id, force=force)
+    assert ((await driver.execute(run_id, order)).status, done) == ("cancelled", ["reserve", "release"])
+
+
 @driven
 async def test_adding_the_await_continues_the_run(driver):
     @workflow
