@@ -58,7 +58,7 @@ PLANTED = {  # the patches, the incident that exposes them, and a part of the vi
         "is ['failed'], expected ['completed']",
     ),
     "a-failed-compensation-is-ignored": (
-        (Edit(f"{REPLAY}._compensate", "if left:", "if False:"),),
+        (Edit("kvstore.workflows.engine.compensations:Compensations.undo", "if not left:", "if True:"),),
         Incidents.refund_fails_until_retry,
         "is not wholly undone",
     ),
