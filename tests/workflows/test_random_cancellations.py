@@ -99,7 +99,7 @@ async def test_a_forced_cancellation_ends_any_run_and_it_compensates(driver, see
     for _ in range(rng.randrange(1, 4)):
         await driver.execute(run_id, stubborn, once=True)
     await driver.cancel(run_id)
-    while "cancel" not in await driver.journal(run_id):
+    while not {"cancel", "abandon"} & (await driver.journal(run_id)).keys():  # exhausted code is given up at once
         await driver.execute(run_id, stubborn, once=True)
     await driver.cancel(run_id, force=True)
     assert (await driver.execute(run_id, stubborn)).status == "cancelled"
