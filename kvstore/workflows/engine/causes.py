@@ -55,8 +55,9 @@ class Causes:
         for one in _chain(error):
             if isinstance(one, FailRun | TimeoutError) or (id(one) in self._outcomes and type(one) not in _WRONG_CODE):
                 return []
-        if isinstance(group := next(filter(_is_group, _chain(error)), None), BaseExceptionGroup):
-            return [bug for member in group.exceptions for bug in self.bugs_in(member)]
+        for one in _chain(error):
+            if isinstance(one, BaseExceptionGroup):
+                return [bug for member in one.exceptions for bug in self.bugs_in(member)]
         return [error]
 
     def failure(self, error: BaseException) -> Failure:
@@ -84,10 +85,6 @@ class Causes:
         """The order of the last outcome before the first of them, their members or their causes. `order` is now."""
         parts = (one for error in errors for member in _with_members(error) for one in _chain(member))
         return min(self._raised.get(id(one), (one, order))[1] for one in parts)
-
-
-def _is_group(error: BaseException) -> bool:
-    return isinstance(error, BaseExceptionGroup)
 
 
 def _chain(error: BaseException | None) -> Iterator[BaseException]:

@@ -1,6 +1,6 @@
 """Notices a coroutine that is dropped without having been awaited.
 
-Python itself finds them, so a call that is awaited costs nothing.
+Python itself finds them. A call in workflow code also gets a wrapper, which notices a test of its truth.
 
 Invariant: only a coroutine whose last reference the running code drops counts. The garbage collector finalizes those of
            other code too, at any time.

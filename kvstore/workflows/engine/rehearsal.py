@@ -23,7 +23,7 @@ class Pause(NamedTuple):
 def foresee_pause(replay: Replay, entries: dict[str, Entry], body: Callable[[], Awaitable[bytes]]) -> Pause | None:
     """Whether the run would pause as soon as the calls that it has asked to stop had stopped.
 
-    A TaskGroup cancels its other tasks before it raises a bug. Their children would roll back, for good.
+    A TaskGroup cancels its other tasks before it raises a bug. Their children would roll back, irreversibly.
     """
     rehearsal = Rehearsal(replay.run, dict(entries), replay.payloads)  # type: ignore[abstract]  # a loop without I/O
     rehearsal.on_error, rehearsal.watch = replay.on_error, replay.watch
