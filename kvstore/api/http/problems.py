@@ -77,7 +77,9 @@ def problem_of(error: KVError) -> ProblemResponse:
     extra: dict[str, Any] = {"reason": error.reason} if error.reason else {}
     headers: dict[str, str] = {}
     detail = error.detail
-    if isinstance(error, Conflict) and not isinstance(error, FenceLost | RunConflict):
+    if isinstance(error, RunConflict):  # the code's own hint is about a key's revision
+        extra["hint"] = "Look at the run's status and timeline before you repeat the request."
+    elif isinstance(error, Conflict) and not isinstance(error, FenceLost):
         mismatch = detail if isinstance(detail, Mismatch) else Mismatch(index=0, current=detail)
         extra["index"] = mismatch.index
         extra["current"] = None if mismatch.current is None else found_json(mismatch.current)
