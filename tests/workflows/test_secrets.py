@@ -9,6 +9,7 @@ from msgspec.structs import replace
 from pydantic import Secret, SecretBytes, SecretStr
 
 from kvstore.runs import control, transitions
+from kvstore.runs.records import Failure
 from kvstore.workflows import (
     CodecRequired,
     RunPaused,
@@ -228,3 +229,17 @@ def test_a_unit_test_of_a_step_needs_no_codec():
     with step_context() as record:
         publish("a", LOGIN)
     assert record.published == {"a": {"password": SecretStr(PASSWORD)}}
+
+
+@pytest.mark.parametrize(
+    ("url", "shown"),
+    [
+        ("https://ada:p@ss@host/a@b", "https://ada:***@host/a@b"),
+        ("'https://host:80/x?page=2&api_key=k1#top'", "'https://host:80/x?page=2&api_key=***#top'"),
+        ("url: /x?X-Amz-Signature=ab&access_token=c d", "url: /x?X-Amz-Signature=***&access_token=*** d"),
+        ("https://host:80/x?keys=2, key=3, ada@host", "https://host:80/x?keys=2, key=3, ada@host"),
+    ],
+)
+def test_the_text_of_an_error_omits_the_credentials_of_a_url(url, shown):
+    failure = Failure.of(ValueError(url))
+    assert (failure.message, failure.traceback) == (shown, f"ValueError: {shown}\n")
