@@ -96,6 +96,7 @@ async def signal(
                 return False
             raise RunConflict(f"run {run_id!r} cannot receive signals: its status is {stored.run.status}")
         counted = Transition([Compare(keys.signals, "version", "<", SIGNALS_MAX + stored.run.signals_read)], [count])
+        counted.conditions.insert(0, Compare(keys.closed, "version", "==", 0))
         done = await store.txn(*new | deliver(stored, message) | counted, [Get(0, key)])
         if done.failed == 0 and isinstance(earlier := done.results[0], Found):
             if why := _check_repeat(run_id, message, earlier.value).error:
@@ -105,6 +106,8 @@ async def signal(
                 )
             break
         if done.failed == 2:
+            raise RunConflict(f"run {run_id!r} cannot receive signals: it has begun to roll back")
+        if done.failed == 3:
             if not await _note_refusal(store, stored, now):
                 continue
             raise TooLarge(

@@ -75,6 +75,7 @@ async def start(store: Store, fork: Fork, *, nonce: str, now: int, trace: str = 
     kept = kept_entries(source.run, contents, fork)
     if not fork.force:
         await _require_children_finished(store, contents)
+        _require_no_doubt(source.run, contents, kept)
         if source.run.status == "paused":
             _require_replaceable(source.run, contents, kept)
     run = replace(_new_run(source.run, contents, fork, nonce, now), trace=trace)
@@ -206,6 +207,19 @@ def _require_replaceable(source: Run, contents: Contents, kept: list[Entry]) -> 
     else:
         return
     raise RunConflict(f"run {source.id!r} {problem}: retry or cancel it, or force the fork")
+
+
+def _require_no_doubt(source: Run, contents: Contents, kept: list[Entry]) -> None:
+    """A service could not tell that the fork's call repeats one whose answer was lost."""
+    if source.status not in ("failed", "paused") or _has_compensated(contents):
+        return
+    positions = {entry.position for entry in kept}
+    for entry in contents.journal.values():
+        if entry.in_doubt and entry.status != "completed" and entry.position not in positions:
+            raise RunConflict(
+                f"{entry.kind} {entry.name!r} of run {source.id!r} may have acted, and the fork would repeat it with "
+                "a new idempotency key: retry the run, which keeps the key, or force the fork"
+            )
 
 
 async def _require_children_finished(store: Store, contents: Contents) -> None:

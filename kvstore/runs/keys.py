@@ -1,5 +1,6 @@
 """The keys of workflow runs. PP is a partition, and TIME has 14 digits.
 
+workflows/PP/run/{ID}/closed        empty; the run is rolling back, and accepts no signals
 workflows/PP/run/{ID}/emitted/N     StreamHead, of the stream N
 workflows/PP/run/{ID}/heartbeat/POS Heartbeat, until the step completes
 workflows/PP/run/{ID}/inbox/...     Message: `cancel`, `signal/ID` or `child/POSITION`
@@ -211,6 +212,10 @@ class RunKeys:
         self.wake = prefix + b"wake"
 
     # Most operations need none of these, and each makes a RunKeys.
+    @property
+    def closed(self) -> bytes:
+        return self.prefix + b"closed"
+
     @property
     def streams(self) -> bytes:
         return self.prefix + b"emitted/"

@@ -86,7 +86,12 @@ async def plan_retry(store: Store, stored: Stored, now: int, *, force: bool, dep
     writes: list[TxnOperation] = []
     for index, entry in enumerate(again + consequences):
         writes.append(Delete(0, keys.entry(entry.position)))
-        if entry.kind == "child" and entry.ref:
+        if entry.in_doubt and entry.kind == "step" and (run.status == "paused" or depth) and index < len(again):
+            # The entry stays, since the next attempts may not settle the doubt.
+            due = Entry(entry.position, entry.kind, entry.name, "waiting", now, due_at=now, after=entry.after)
+            due = replace(due, rules=entry.rules, typed=entry.typed, in_doubt=True)
+            writes[-1] = Put(0, keys.entry(entry.position), encode(due))
+        elif entry.kind == "child" and entry.ref:
             steps, continues = await _plan_child(store, run, entry, now, force, depth, wanted=index < len(again))
             plans += [guard | step for step in steps]
             if continues:

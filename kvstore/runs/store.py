@@ -81,6 +81,7 @@ class Contents:
     """What an execution needs from a run's key group."""
 
     input: bytes | None = None
+    is_closed: bool = False  # to signals
     owner: Item | None = None  # its create_revision is the token for `fence=`
     journal: dict[str, Entry] = field(default_factory=dict)  # by position
     inbox: list[Message] = field(default_factory=list)  # in order of arrival
@@ -101,6 +102,8 @@ class Contents:
                 contents.input = item.value
             elif item.key == keys.owner:
                 contents.owner = item
+            elif item.key == keys.closed:
+                contents.is_closed = True
             elif item.key.startswith(keys.publications) and (name := unescape(item.key[len(keys.publications) :])):
                 contents.published[name] = decode(Published, item.value).stamp
             elif item.key.startswith(keys.streams) and (name := unescape(item.key[len(keys.streams) :])):

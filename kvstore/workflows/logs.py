@@ -6,7 +6,8 @@ Invariant: messages quote ids, names and error texts, so that no formatter lets 
 
 import asyncio
 import logging
-from collections.abc import MutableMapping, Sequence
+from collections.abc import Iterator, MutableMapping, Sequence
+from contextlib import ExitStack, contextmanager
 from typing import Any
 
 from kvstore.runs.records import Entry, Failure, Message, Run
@@ -18,6 +19,20 @@ _application = logging.getLogger("kvstore.workflows.run")
 def is_replaying() -> bool:
     """Whether the caller is workflow code that repeats an earlier execution, or is being unloaded."""
     return getattr(asyncio._get_running_loop(), "replaying", False)
+
+
+@contextmanager
+def silenced() -> Iterator[None]:
+    """Keep the records of replaying code from the root's handlers, whichever logger it uses."""
+
+    def is_real(_: logging.LogRecord) -> bool:
+        return not is_replaying()
+
+    with ExitStack() as undo:
+        for handler in logging.root.handlers:
+            handler.addFilter(is_real)
+            undo.callback(handler.removeFilter, is_real)
+        yield
 
 
 def fields(run_id: str, workflow: str, step: str = "", attempt: int = 0) -> dict[str, str | int]:

@@ -2,7 +2,9 @@
 
 import pytest
 
-from kvstore.workflows import FailRun, compensate, step, wait_signal, workflow
+from kvstore.runs import control
+from kvstore.workflows import FailRun, RunConflict, compensate, step, wait_signal, workflow
+from kvstore.workflows.values import payload
 from tests.workflows.driver import driven
 
 done, down = [], set()
@@ -126,3 +128,54 @@ async def test_a_compensation_whose_arguments_have_changed_pauses_the_run(driver
     await (driver.cancel if then == "force the cancellation" else driver.retry)(run_id, force=then != "correct")
     assert (await driver.execute(run_id, booking)).status == "failed"
     assert done[2:] == [["7A"] if then == "correct" else []]
+
+
+@driven
+async def test_a_run_refuses_signals_from_the_beginning_of_its_rollback_whichever_write_fails(driver):
+    for _ in driver.faults(("crash before", "crash after", "response lost")):
+        down.add("refund")
+        await driver.execute(run_id := await driver.start(order, "failed"), order)
+        with pytest.raises(RunConflict, match="has begun to roll back"):
+            await driver.signal(run_id, "paid")
+
+
+@driven
+async def test_a_run_accepts_signals_again_if_corrected_code_calls_its_rollback_off(driver):
+    def release(fails):
+        @workflow(name="flow")
+        async def flow():
+            compensate(undo, "refund")
+            if fails:
+                raise FailRun
+            return await wait_signal("paid")
+
+        return flow
+
+    down.add("refund")
+    await driver.execute(run_id := await driver.start(release(True)), release(True))
+    await driver.retry(run_id)
+    await driver.execute(run_id, release(False))
+    await driver.signal(run_id, "paid", 5)
+    await driver.execute(run_id, release(False))
+    assert await driver.result(run_id) == 5
+
+
+@driven
+async def test_a_signal_that_races_with_the_rollback_after_its_timeout_is_read(driver):
+    @workflow
+    async def flow():
+        compensate(undo, "release")
+        return await wait_signal("paid", timeout=60)
+
+    await driver.execute(run_id := await driver.start(flow), flow, timers=False)
+    write = driver.txn
+
+    async def signal_first(conditions, then, *args, **options):
+        if any(one.key.endswith(b"/closed") for one in then):
+            driver.txn = write
+            await control.signal(driver.kv, run_id, "paid", payload.encode(5), signal_id="s", now=driver.now() - 1_000)
+        return await write(conditions, then, *args, **options)
+
+    driver.txn = signal_first
+    await driver.execute(run_id, flow)
+    assert (await driver.result(run_id), done) == (5, [])

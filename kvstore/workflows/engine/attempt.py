@@ -21,7 +21,7 @@ from kvstore.runs.transitions import Transition
 from kvstore.workflows import hooks, logs, sealed_errors, tracing
 from kvstore.workflows.context import CURRENT, AttemptState, RunContext, digest
 from kvstore.workflows.definitions import Invocation
-from kvstore.workflows.engine import step_clients
+from kvstore.workflows.engine import loose_ends, step_clients
 from kvstore.workflows.engine.emissions import Withheld
 from kvstore.workflows.engine.heartbeats import AttemptProgress
 from kvstore.workflows.engine.journal import Journal, Lost, is_outage, log
@@ -73,6 +73,7 @@ class Attempt:
             layouts=call.layouts,
             sealed_arguments=call.sealed_arguments,
             typed=last.typed if last else True,
+            in_doubt=last.in_doubt if last else False,
         )
         self._kept = last if last and last.status == "waiting" and last.value is not None else None  # see `_keep`
         self._key = digest(journal.run, call.position, call.name)
@@ -409,7 +410,10 @@ class Attempt:
         step, entry = self._step, replace(self._entry, error=Failure.of(error))
         retries = step.retries if entry.kind == "step" else 0 if self._journal.forced else step.compensation_retries
         exhausted = retries is not None and entry.attempts > retries
-        if exhausted or isinstance(error, (PayloadError, FailRun, DroppedCall, *step.no_retry)):
+        final = isinstance(error, (PayloadError, FailRun, DroppedCall, *step.no_retry))
+        if not step.transactional:  # a final error is an answer, also to the earlier attempts with the same key
+            entry = replace(entry, in_doubt=loose_ends.leaves_doubt(error) or (entry.in_doubt and not final))
+        if exhausted or final:
             payloads = self._journal.payloads
             stored = failures.store(error, secrets=payloads.codec is not None)
             return replace(entry, status="failed", value=payloads.seal(stored))

@@ -21,6 +21,11 @@ class Compensation(NamedTuple):
     has_changed: Callable[[], bool]  # its arguments, since it was registered with a copy of them
 
 
+class Registration(NamedTuple):
+    branch: str  # the beginning of the positions of its task's calls
+    order: int  # of the last outcome before it
+
+
 class Code(Protocol):
     forced: bool
 
@@ -33,6 +38,7 @@ class Code(Protocol):
 
 class Compensations(list[Compensation]):
     def __init__(self, run: Run, entries: Mapping[str, Entry]) -> None:
+        self.registered: list[Registration] = []  # also those that have run since
         self._run = run
         self._entries = entries
         self._inherited_outcomes = inherited_outcomes(entries)

@@ -93,6 +93,7 @@ class Waits:
         journal = self._journal
         entry = journal.entries[call.position]
         if call.kind == "child" and (message := journal.children.get(call.position)):
+            entry = replace(entry, in_doubt=message.in_doubt, had_compensations=message.had_compensations)
             return End(message.sent_at, replace(entry, status=message.name, value=message.value, error=message.error))
         if call.kind == "compensation" and journal.forced:  # its last attempt need not wait
             return End(now, entry)
