@@ -13,6 +13,7 @@ from kvstore.runs import records
 from kvstore.runs.keys import RunKeys
 from kvstore.workflows.values import payload
 from kvstore.workflows.values.checks import Checks
+from kvstore.workflows.values.signatures import Signature
 
 TOKYO = datetime(2027, 1, 1, 8, tzinfo=timezone(timedelta(hours=9)))
 BERLIN = ZoneInfo("Europe/Berlin")
@@ -99,7 +100,7 @@ def signature(hint):
     def function(value): ...
 
     function.__annotations__ = {"value": hint, "return": hint}
-    return payload.Signature(function, "f")
+    return Signature(function, "f")
 
 
 def routes(value, hint):

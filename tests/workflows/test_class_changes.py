@@ -10,6 +10,7 @@ import pytest
 
 from kvstore.workflows import PayloadError, Worker, step, workflow
 from kvstore.workflows.values import payload
+from kvstore.workflows.values.signatures import Signature
 from tests.workflows.simulated import simulated
 
 NAMES = (f"Order{number}" for number in itertools.count())
@@ -50,7 +51,7 @@ def signature(hint):
     def function(): ...
 
     function.__annotations__ = {"return": hint}
-    return payload.Signature(function, "f")
+    return Signature(function, "f")
 
 
 @pytest.mark.parametrize("family", FAMILIES)

@@ -11,6 +11,7 @@ import pytest
 
 from kvstore.workflows.errors import PayloadError, PayloadTooLarge
 from kvstore.workflows.values import payload
+from kvstore.workflows.values.signatures import Signature
 
 
 class Line(msgspec.Struct):
@@ -29,7 +30,7 @@ def ship(order: Order, note=None, *extra: Line, gift: Line | None = None, **more
 
 LINE = Line(Decimal("1.10"))
 ORDER = Order((LINE,), datetime(2030, 1, 1, tzinfo=UTC))
-SHIP = payload.Signature(ship, "ship")
+SHIP = Signature(ship, "ship")
 
 
 def test_hints_restore_types():
@@ -69,6 +70,6 @@ def test_local_types_resolve_only_if_the_function_uses_them():
     def take(value: Local):
         return value
 
-    assert payload.Signature(make, "make").decode_result(payload.encode(make())) == Local(1)
+    assert Signature(make, "make").decode_result(payload.encode(make())) == Local(1)
     with pytest.raises(PayloadError, match="at module level"):
-        payload.Signature(take, "take").encode_arguments([make()])
+        Signature(take, "take").encode_arguments([make()])

@@ -13,7 +13,8 @@ from msgspec import msgpack
 
 from kvstore.workflows.values import differences
 from kvstore.workflows.values.checks import Breach
-from kvstore.workflows.values.payload import Payloads, Written
+from kvstore.workflows.values.payload import Payloads
+from kvstore.workflows.values.signatures import Written
 
 PREFIX = b"\xc1c"
 _HAS_RUN = "The step is not repeated, so if no hint fits what it returned, turn `strict` off to accept the change"
