@@ -5,6 +5,7 @@ import functools
 import inspect
 import operator
 import sys
+import types
 from collections import Counter, OrderedDict, defaultdict
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager, suppress
@@ -51,6 +52,12 @@ class ClassLayout:
         self.simple = self.base_model and not (self.root or self.private or self.allows_extras or custom)
         # Likewise a dataclass whose instances are no more than their `__dict__`.
         self.bare = snapshots.native_base(kind) is object and dataclasses.is_dataclass(kind) and not custom
+        # A dataclass that runs no code when it is made from all its fields, and has no other slots.
+        slots = {
+            name for one in kind.__mro__ for name, slot in vars(one).items() if type(slot) is types.MemberDescriptorType
+        }
+        plain = snapshots.native_base(kind) is object and dataclasses.is_dataclass(kind) and slots <= self.keys.keys()
+        self.inert = plain and not hints.is_active(kind)
         self._names = list(names)
 
     @functools.cached_property
@@ -64,6 +71,10 @@ class ClassLayout:
         if not (self.simple and type(values) is dict and list(values) == self._names):
             return False
         return all(map(operator.contains, self.scalars, map(type, values.values())))
+
+    def has_only_fields(self, record: Any) -> bool:
+        """Whether this is an instance of an inert dataclass, without other attributes."""
+        return self.inert and not (self.kind.__dictoffset__ and vars(record).keys() - self.keys.keys())
 
     def from_all(self, values: dict[str, Any], given: set[str]) -> Any:
         """An instance of a simple model, which keeps both arguments."""

@@ -1,16 +1,20 @@
-"""Tells, by one plan for each hint, whether a value has exactly the hinted classes. Most values have.
+"""One plan for each hint, for the values that have exactly the hinted classes. Most values have.
 
 Invariant: such a value reads back as it is. It needs no notes of its classes, and no reading to check it.
+Invariant: a plan builds only what the reader would, and leaves to the reader whatever it might convert or report.
 """
 
 import enum
 import functools
 import operator
 from collections.abc import Callable
+from contextlib import suppress
 from datetime import date, datetime, time, timedelta
 from decimal import Decimal
 from typing import Annotated, Any, Literal, get_args, get_origin
 from uuid import UUID
+
+import msgspec
 
 from kvstore.workflows.values import hints
 from kvstore.workflows.values.instances import plan_of
@@ -18,6 +22,11 @@ from kvstore.workflows.values.instances import plan_of
 _LEAVES = hints.SCALARS | {Decimal, UUID, date, datetime, time, timedelta}
 
 type _Plan = frozenset[type] | Callable[[Any], bool]  # the classes that fit, if they have no parts
+type _Builder = Callable[[Any], Any]  # takes a part of a decoded payload, which may be `reader.Noted`
+
+
+class _Inexact(Exception):
+    """The stored value is not certain to be what its hint names."""
 
 
 def is_exact(value: Any, hint: Any) -> bool:
@@ -100,3 +109,92 @@ def _fields(hint: Any) -> Callable[[Any], bool]:
     each = _test_each([_plan(one) for one in declared.values()])
     values = operator.attrgetter(*declared, "__class__")  # with a further name, it always returns a tuple
     return lambda value: type(value) is kind and each(values(value))
+
+
+def build(node: Any, hint: Any) -> Any:
+    """An instance of an inert dataclass, if neither it nor the class of a part has changed. None is always safe."""
+    if type(hint) is not type or (builder := _builder_of_class(hint)) is None:
+        return None
+    try:
+        return builder(node)
+    except _Inexact, AttributeError, TypeError, msgspec.ValidationError:  # a part has no note, or another form
+        return None
+
+
+@hints.per_class
+def _builder_of_class(kind: type) -> _Builder | None:
+    with suppress(_Inexact, NameError):
+        if hints.is_record(kind) and not (hints.shape(kind).active or hints.shape(kind).problem):
+            return _builder(kind, ())
+    return None
+
+
+def _builder(hint: Any, enclosing: tuple[type, ...]) -> _Builder:
+    """Raises _Inexact if the hint has no plan."""
+    arguments = get_args(hint)
+    if scalars := _scalars(hint):
+        return functools.partial(_build_scalar, scalars)
+    if hints.is_union(hint) and len(arguments) == 2 and type(None) in arguments:
+        member = _builder(next(one for one in arguments if one is not type(None)), enclosing)
+        return lambda node: None if node is None else member(node)
+    if get_origin(hint) is list and len(arguments) == 1:
+        return functools.partial(_build_list, _builder(arguments[0], enclosing))
+    if not isinstance(hint, type) or hint in enclosing:
+        raise _Inexact
+    if hint in _LEAVES:
+        return functools.partial(_build_leaf, hint)
+    if issubclass(hint, enum.Enum) and not issubclass(hint, enum.Flag):
+        members = hint.__members__.items()
+        return functools.partial(_build_member, {name: one for name, one in members if type(one.value) in (str, int)})
+    if hints.is_record(hint) and plan_of(hint).inert:
+        return _record_builder(hint, (*enclosing, hint))
+    raise _Inexact
+
+
+def _scalars(hint: Any) -> frozenset[type]:
+    """The classes that the hint names, if they are all scalars."""
+    members = get_args(hint) if hints.is_union(hint) else (hint,)
+    return frozenset(members if all(type(one) is type and one in hints.SCALARS for one in members) else ())
+
+
+def _record_builder(kind: type, enclosing: tuple[type, ...]) -> _Builder:
+    declared = hints.fields(kind)
+    fields = [(name, _scalars(one), _builder(one, enclosing)) for name, one in declared.items()]
+
+    def build_record(node: Any) -> Any:
+        note, values = node.note, node.value
+        if note.state or note.remade or note.loose or note.unset or note.root is not None:
+            raise _Inexact
+        if note.classes[0] != kind.__name__ or values.keys() != declared.keys():
+            raise _Inexact
+        record: Any = object.__new__(kind)
+        for name, scalars, builder in fields:
+            object.__setattr__(record, name, one if type(one := values[name]) in scalars else builder(one))
+        return record
+
+    return build_record
+
+
+def _build_scalar(kinds: frozenset[type], node: Any) -> Any:
+    if type(node) not in kinds:
+        raise _Inexact
+    return node
+
+
+def _build_list(item: _Builder, node: Any) -> list[Any]:
+    if type(node) is not list:
+        raise _Inexact
+    return list(map(item, node))
+
+
+def _build_leaf(kind: type, node: Any) -> Any:
+    if node.note.classes[0] != kind.__name__ or node.note.adjusts_text:
+        raise _Inexact
+    return msgspec.convert(node.value, kind)
+
+
+def _build_member(members: dict[str, enum.Enum], node: Any) -> enum.Enum:
+    member = members.get(node.note.member)
+    if member is None or type(member._value_) is not type(node.value) or member._value_ != node.value:
+        raise _Inexact
+    return member

@@ -7,7 +7,6 @@ Invariant: a stored class name only chooses among the classes that the hint list
 Invariant: only the notes of release 0.7.0 and later override a hint, so earlier payloads are read as they were.
 """
 
-import dataclasses
 import enum
 import functools
 import inspect
@@ -25,7 +24,7 @@ from zoneinfo import ZoneInfo
 import msgspec
 
 from kvstore.runs.envelope import Note
-from kvstore.workflows.values import hints, instances, snapshots
+from kvstore.workflows.values import hints, instances, plans, snapshots
 from kvstore.workflows.values.checks import Breach, notice, notice_restored
 from kvstore.workflows.values.class_changes import LosesFields, LostMember, Renamed, check_layout, report_dropped
 from kvstore.workflows.values.hints import Converter
@@ -51,8 +50,7 @@ class Keep(enum.Enum):
     ALWAYS = enum.auto()
 
 
-@dataclasses.dataclass(frozen=True, slots=True)
-class Noted:
+class Noted(msgspec.Struct, frozen=True):
     value: Any
     note: Note
 
@@ -87,6 +85,8 @@ class Reader:
         if (hint is Any or type(node) is hint) and type(node) in hints.SCALARS:
             return node
         if type(node) is Noted and node.note.whole and (record := _flat_record(node, hint)) is not None:
+            return record
+        if type(node) is Noted and (record := plans.build(node, hint)) is not None:
             return record
         rebuilds: object = False
         if self._keep and _overrides_hints(node):

@@ -147,7 +147,7 @@ class Writer:
             return replace(note, setting=value.maxlen if kind is deque else value.flags)
         if kind is defaultdict and (factory := _FACTORY_NAMES.get(id(value.default_factory))):
             return replace(note, factory=factory, base=note.base and kind.__name__)
-        return replace(note, member=value._name_ or "") if self._typed and isinstance(value, enum.Enum) else note
+        return _member_note(note, value._name_ or "") if self._typed and isinstance(value, enum.Enum) else note
 
     def _note_zone(self, value: datetime | time, place: int) -> None:
         note = self._notes.get(place, Note())
@@ -216,6 +216,8 @@ class Writer:
     def _describe(
         self, record: Any, plan: ClassLayout, fields: dict[str, Any], dumped: set[str], remade: set[str]
     ) -> Note:
+        if not (remade or self._in_model) and len(fields) == len(plan.keys) and plan.has_only_fields(record):
+            return _inert_note(plan, self._typed)
         state, loose = plan.attributes_of(record), set[str]()
         if extras := plan.allows_extras and record.__pydantic_extra__:
             hidden = {name: one for name, one in extras.items() if name in fields}
@@ -265,6 +267,17 @@ class Writer:
 def _flat_note(plan: ClassLayout, given: frozenset[str], typed: bool) -> Note:
     unset = tuple(sorted(plan.keys.keys() - given))
     return Note(_names(plan.kind), unset, whole=True, package=plan.package, overriding=plan.overriding, typed=typed)
+
+
+@functools.lru_cache(1024)
+def _inert_note(plan: ClassLayout, typed: bool) -> Note:
+    names = _names(plan.kind)
+    return Note(names, whole=len(names) > 1, package=plan.package, overriding=plan.overriding, typed=typed)
+
+
+@functools.lru_cache(1024)
+def _member_note(of_class: Note, name: str) -> Note:
+    return replace(of_class, member=name)
 
 
 @functools.lru_cache(1024)
