@@ -7,7 +7,10 @@ Invariant: a scenario's own patches (`ground`, such as early log compaction) app
 
 import asyncio
 import dataclasses
+import os
 import shutil
+import subprocess
+import sys
 import tempfile
 import time
 from collections.abc import Iterator, Mapping
@@ -153,7 +156,16 @@ def _patched_copy(patches: tuple[Patch, ...]) -> Iterator[Path]:
         for patch in patches:
             assert isinstance(patch, Edit)
             patch.write_to(root)
+        _require_imported(root)
         yield root
+
+
+def _require_imported(root: Path) -> None:
+    """A `.pth` file can put another checkout before PYTHONPATH. The processes would then run without the bug."""
+    command = (sys.executable, "-c", "import importlib.util as u; print(u.find_spec('kvstore').origin)")
+    origin = subprocess.check_output(command, env=os.environ | Program(root, 0).variables, text=True).strip()
+    if not Path(origin).is_relative_to(root):
+        raise StalePatch(f"new processes import {origin} instead of the patched copy on PYTHONPATH")
 
 
 @dataclass(frozen=True, slots=True)

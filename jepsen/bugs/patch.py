@@ -23,7 +23,7 @@ PACKAGES = ("raft", "kvstore", "jepsen")
 
 
 class StalePatch(Exception):
-    """The patch no longer matches the code."""
+    """The patch no longer matches the code, or does not reach the code that runs."""
 
 
 @dataclass(frozen=True, slots=True)

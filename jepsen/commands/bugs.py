@@ -62,7 +62,7 @@ def bugs(
                     progress=lambda seed, name=name: _progress(f"{name}: {seed} seeds"),  # type: ignore[misc]
                 )
             except StalePatch as error:
-                click.echo(f"{name}: the patch no longer matches the code: {error}")
+                click.echo(f"{name}: the bug cannot be planted: {error}")
                 continue
             _progress("")
             click.echo(_row(verdict))

@@ -5,15 +5,18 @@ seed stale. The test then fails at once, because a search can take minutes and w
 """
 
 import dataclasses
+from pathlib import Path
 
 import msgspec
 import pytest
 from click.testing import CliRunner
 
+import kvstore
 from jepsen.bugs import BUGS, hints
 from jepsen.bugs.patch import Constant, Edit, StalePatch, all_applied
 from jepsen.bugs.search import confirm, search
 from jepsen.commands import jepsen
+from jepsen.damage.cluster import Program
 from jepsen.processors import pool
 from kvstore.base import limits
 from kvstore.host import flush
@@ -81,6 +84,12 @@ def test_a_patch_of_code_that_has_moved_on_fails_loudly() -> None:
     edit = Edit("kvstore.state.shard:ShardState.apply_split", "this is not there", "")
     with pytest.raises(StalePatch), edit.applied():
         pass
+
+
+def test_a_patched_copy_that_processes_would_not_import_fails_loudly(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(Program, "variables", {"PYTHONPATH": str(Path(kvstore.__file__).parents[1])})
+    with pytest.raises(StalePatch, match="instead of the patched copy"):
+        BUGS["promotion-keeps-revisions"].attempt(1)
 
 
 def test_the_command_reports_what_was_found_and_what_was_not(monkeypatch: pytest.MonkeyPatch) -> None:
