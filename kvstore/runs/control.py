@@ -146,7 +146,9 @@ async def cancel(store: Store, run_id: str, *, now: int, check: Check = lambda _
         if run.claims and not (run.ticket and run.ticket.state == "waiting" and run.ticket.fresh):
             if (earlier := await store.get_record(key)) and not force:
                 break
-            cause = Failure("", "", position=run.error.position) if run.error and run.error.position else None
+            cause = (
+                Failure(run.error.type, "", position=run.error.position) if run.error and run.error.position else None
+            )
             plan = deliver(stored, Message("cancel", now, FORCED if force else "", run.status, error=cause))
             plan.conditions.append(unchanged(key, earlier))
         else:  # nothing has executed, so nothing needs a worker to undo it

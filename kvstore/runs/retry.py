@@ -22,6 +22,7 @@ DEPTH_MAX = 100
 BATCH_OPERATIONS = 500
 OWN_CODE = "code"  # the position of an error that came from no entry. A number after it is the last order before it
 ROLLBACK = "rollback"  # the position of an error that names a compensation which was not started
+MISSING_COMPENSATION = "MissingCompensation"  # the type of the error of a run that has paused before its rollback
 _INTERRUPTIONS = ("cancel", "timeout", "unwind", "abandon")
 
 
@@ -115,7 +116,7 @@ def _was_handled(run: Run, journal: list[Entry]) -> bool:
     """Whether the run's error followed that of a call, rather than being it."""
     assert run.error is not None
     origin = next((entry for entry in journal if entry.position == run.error.position), None)
-    reraised = ("RunFailed", "RunCancelled", origin and origin.error and origin.error.type)
+    reraised = ("RunFailed", "RunCancelled", MISSING_COMPENSATION, origin and origin.error and origin.error.type)
     return origin is not None and run.error.type not in reraised
 
 

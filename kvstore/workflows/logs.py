@@ -23,13 +23,14 @@ def is_replaying() -> bool:
 
 @contextmanager
 def silenced() -> Iterator[None]:
-    """Keep the records of replaying code from the root's handlers, whichever logger it uses."""
+    """Keep the records of replaying code from all handlers, whichever logger it uses."""
 
     def is_real(_: logging.LogRecord) -> bool:
         return not is_replaying()
 
     with ExitStack() as undo:
-        for handler in logging.root.handlers:
+        loggers = [logging.root, *logging.root.manager.loggerDict.values()]
+        for handler in {handler for logger in loggers for handler in getattr(logger, "handlers", ())}:
             handler.addFilter(is_real)
             undo.callback(handler.removeFilter, is_real)
         yield

@@ -1,6 +1,7 @@
 """A run pauses rather than roll back past work whose compensation its code has not come to register."""
 
 import asyncio
+import contextlib
 import logging
 import random
 
@@ -8,8 +9,8 @@ import pytest
 
 from jepsen import simulate
 from kvstore.workflows import FailRun, RunConflict, Worker, Workflows, compensate, current, step, wait_signal, workflow
-from kvstore.workflows.engine.loose_ends import leaves_doubt
-from tests.workflows.simulated import reach, simulated
+from kvstore.workflows.engine.doubt import leaves_doubt
+from tests.workflows.simulated import reach, serve, simulated
 
 done, errors = [], {}
 
@@ -82,6 +83,42 @@ async def refuses_a_result():
     if await act("card") == "declined":
         raise FailRun
     compensate(undo, "card")
+
+
+@workflow
+async def computes():
+    compensate(undo, ",".join((await act("card"))["id"]))  # the stand-in makes this raise
+
+
+@workflow
+async def limited():
+    await booked("seat")
+    async with asyncio.timeout(1):
+        await booked("card")
+
+
+@workflow
+async def goes_on():
+    await booked("seat")
+    with contextlib.suppress(TimeoutError, ConnectionError, Declined):
+        return await booked("card")
+    raise FailRun
+
+
+@workflow
+async def in_a_queue():
+    slots = asyncio.Semaphore(2)
+
+    async def one(what):
+        async with slots:
+            await asyncio.sleep(1)
+            return await act(what)
+
+    try:
+        await asyncio.gather(*map(one, ["seat", "card", *"x" * 100]))
+    except Declined:
+        raise FailRun from None
+    compensate(undo, "all")
 
 
 @workflow
@@ -195,12 +232,15 @@ CASES = [
     (through_a_child, {"card": Declined()}, None, ["seat", "undo seat"]),
     (checks_its_result, {"card": NO_ANSWER}, "may have acted", []),
     (refuses_a_result, {"card": NO_ANSWER}, "may have acted", []),
-    (ahead, {"card": NO_ANSWER}, None, ["seat", "undo card", "undo seat"]),
+    (ahead, {"card": NO_ANSWER}, "may have acted", ["seat"]),
+    (ahead, {"mail": NO_ANSWER}, None, ["seat", "card", "undo mail", "undo card", "undo seat"]),
+    (computes, {"card": NO_ANSWER}, "may have acted", []),
+    (in_a_queue, {"card": Declined()}, "has completed beside a task", ["seat"]),
     (in_finally, {"card": NO_ANSWER}, None, ["undo card"]),
-    (after_gather, {"card": Declined()}, "has completed beside a call", ["seat"]),
+    (after_gather, {"card": Declined()}, "has completed beside a task", ["seat"]),
     (after_gather, {"card": Declined(), "seat": Declined()}, None, []),
-    (after_group, {"card": Declined()}, "has completed beside a call", ["seat"]),
-    (after_timeout, {}, "has completed beside a call", ["seat"]),
+    (after_group, {"card": Declined()}, "has completed beside a task", ["seat"]),
+    (after_timeout, {}, "has completed beside a task", ["seat"]),
     (in_tasks, {"card": Declined()}, None, ["mail", "seat", "undo seat"]),
     (in_tasks, {"card": NO_ANSWER}, "may have acted", ["mail", "seat"]),
     (with_exceptions, {"card": Declined()}, None, ["seat", "undo seat"]),
@@ -229,7 +269,7 @@ def test_a_run_pauses_exactly_if_its_rollback_would_leave_work_behind(flow, fail
     check()
 
 
-@pytest.mark.parametrize("flow", [in_turn, through_a_child], ids=lambda flow: flow.name)
+@pytest.mark.parametrize("flow", [in_turn, through_a_child, limited, goes_on], ids=lambda flow: flow.name)
 def test_the_doubt_lasts_through_retries_until_the_step_is_answered(flow):
     @simulated
     async def check(cluster, kv, runs):
@@ -280,6 +320,22 @@ async def test_only_force_ends_a_run_that_is_cancelled_between_unanswered_attemp
         await runs.cancel("r", force=True)
         await reach(cluster, runs, "r", "cancelled")
     assert done == ["seat", "undo seat"]
+
+
+@simulated
+async def test_an_attempt_whose_worker_has_died_may_have_acted(cluster, kv, runs):
+    @workflow
+    async def flow():
+        await booked("card", 5)
+
+    process = cluster.spawn(serve, cluster, flow)
+    await reach(cluster, runs, await runs.start(flow, id="r"), "running")
+    await asyncio.sleep(1)
+    await cluster.kill(process)
+    errors["card"] = REFUSED
+    async with Worker(kv, [flow]):
+        await asyncio.sleep(30)
+    assert (await runs.describe("r")).error.type == "MissingCompensation"
 
 
 @pytest.mark.parametrize("way_on", ["retry", "cancel"])
@@ -377,6 +433,8 @@ def chained(*kinds):
         (["ServerDisconnectedError"], True),
         (["PaymentError", "ProtocolError", ConnectionResetError], True),
         (["ConnectionError", "MaxRetryError", ConnectionRefusedError], False),
+        (["ReadTimeout", ConnectionRefusedError], True),
+        (["ChunkedEncodingError", "ProtocolError", "IncompleteRead"], True),
         (["ConnectTimeout", TimeoutError], False),
         ([ValueError], False),
     ],

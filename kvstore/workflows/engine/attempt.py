@@ -21,7 +21,8 @@ from kvstore.runs.transitions import Transition
 from kvstore.workflows import hooks, logs, sealed_errors, tracing
 from kvstore.workflows.context import CURRENT, AttemptState, RunContext, digest
 from kvstore.workflows.definitions import Invocation
-from kvstore.workflows.engine import loose_ends, step_clients
+from kvstore.workflows.engine import step_clients
+from kvstore.workflows.engine.doubt import leaves_doubt
 from kvstore.workflows.engine.emissions import Withheld
 from kvstore.workflows.engine.heartbeats import AttemptProgress
 from kvstore.workflows.engine.journal import Journal, Lost, is_outage, log
@@ -128,6 +129,10 @@ class Attempt:
         if entry is not None and entry.order and self._withheld is not None:
             self._withheld.committed()
         return entry
+
+    def follows_interruption(self) -> None:
+        """An earlier owner of the run may have been in an attempt, whose outcome is lost."""
+        self._entry = replace(self._entry, in_doubt=True)
 
     def give_up(self, task: asyncio.Task[None]) -> None:
         """Cancel the attempt's task. A hook that is committing or rolling back gets time to finish."""
@@ -412,7 +417,7 @@ class Attempt:
         exhausted = retries is not None and entry.attempts > retries
         final = isinstance(error, (PayloadError, FailRun, DroppedCall, *step.no_retry))
         if not step.transactional:  # a final error is an answer, also to the earlier attempts with the same key
-            entry = replace(entry, in_doubt=loose_ends.leaves_doubt(error) or (entry.in_doubt and not final))
+            entry = replace(entry, in_doubt=leaves_doubt(error) or (entry.in_doubt and not final))
         if exhausted or final:
             payloads = self._journal.payloads
             stored = failures.store(error, secrets=payloads.codec is not None)
