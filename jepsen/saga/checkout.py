@@ -16,6 +16,7 @@ LEDGER = "checkout/ledger/"  # PURCHASE/ACTION/KEY
 STATES = "checkout/state/"  # PURCHASE/ACTION
 DOWN = b"down"  # the service refuses the call
 SLOW = b"slow"  # it acts at once, and withholds its answer
+LOST = b"lost"  # it acts, and its answer never arrives
 POLL_SECONDS = 0.2
 RETRIES = 2
 OFFER = ("Pay", "100", "euros")
@@ -44,10 +45,12 @@ async def _call(purchase: str, action: str) -> None:
         return await _persist(lambda: kv.get(f"{STATES}{purchase}/{action}", timeout=math.inf))
 
     if await state() == DOWN:
-        raise ConnectionError(f"the service for {action} is down")
+        raise ConnectionRefusedError(f"the service for {action} is down")
     await _persist(lambda: kv.put(key, "", timeout=math.inf))
     while await state() == SLOW:  # noqa: ASYNC110
         await asyncio.sleep(POLL_SECONDS)
+    if await state() == LOST:
+        raise TimeoutError(f"the service for {action} has not answered")
 
 
 @step(retries=RETRIES, backoff=POLL_SECONDS)
@@ -76,7 +79,9 @@ def _action(name: str) -> Step[[Purchase], None]:
     async def act(purchase: Purchase) -> None:
         await _call(purchase.id, name)
 
-    return step(name=name, retries=RETRIES, backoff=POLL_SECONDS)(act)
+    # Forks begin at `ship`. Its refusal is final, or a crash before it would leave a doubt, for which they need force.
+    final = ConnectionRefusedError if name == "ship" else ()
+    return step(name=name, retries=RETRIES, backoff=POLL_SECONDS, no_retry=final)(act)
 
 
 charge, refund, ship, receipt = map(_action, ("charge", "refund", "ship", "receipt"))

@@ -12,7 +12,7 @@ from contextlib import suppress
 from types import ModuleType
 
 from jepsen.saga import buggy_checkout, checkout
-from jepsen.saga.checkout import DOWN, LEDGER, OFFER, POLL_SECONDS, SLOW, STATES, WRONG_OFFER, Purchase
+from jepsen.saga.checkout import DOWN, LEDGER, LOST, OFFER, POLL_SECONDS, SLOW, STATES, WRONG_OFFER, Purchase
 from kvstore.client import Client, KVError
 from kvstore.workflows import RunCancelled, RunConflict, RunFailed, RunPaused, StreamReplaced, WorkflowError, Workflows
 
@@ -119,6 +119,16 @@ class Incidents:
         await self._settle(run)
         await self._runs.cancel(run)
         return await self._settle(run) is not None
+
+    async def charge_is_not_answered(self) -> bool:
+        """The customer has paid, but the code has not come to register the refund."""
+        run = await self._buy("unanswered", ["completed"], states={"charge": LOST}, approval=True)
+        if (error := await self._settle(run)) is None:
+            return False
+        await self._repair(run, "charge")
+        await self._runs.retry(run)
+        await self._settle(run)
+        return error == "MissingCompensation"
 
     async def fork_during_rollback(self) -> bool:
         """The source has refunded, and must still release. Its fork fails too, and must do neither."""
@@ -254,6 +264,7 @@ INCIDENTS: tuple[Incident, ...] = (
     Incidents.cancels_during_rollback,
     Incidents.refund_fails_until_retry,
     Incidents.refund_fails_for_good,
+    Incidents.charge_is_not_answered,
     Incidents.fork_during_rollback,
     Incidents.forks_race_for_a_paused_run,
     Incidents.fork_needs_a_new_approval,

@@ -62,6 +62,11 @@ PLANTED = {  # the patches, the incident that exposes them, and a part of the vi
         Incidents.refund_fails_until_retry,
         "is not wholly undone",
     ),
+    "a-lost-answer-leaves-no-doubt": (
+        (Edit("kvstore.workflows.engine.loose_ends:find", "if one.in_doubt and", "if False and"),),
+        Incidents.charge_is_not_answered,
+        "is not wholly undone",
+    ),
     "a-fork-runs-inherited-compensations": (
         (Edit("kvstore.runs.fork:inherited_outcomes", "if entry and", "if False and"),),
         Incidents.forks_of_a_completed_run_fail,
