@@ -95,8 +95,8 @@ async def signal(
                 _check_repeat(run_id, message, old.value)
                 return False
             raise RunConflict(f"run {run_id!r} cannot receive signals: its status is {stored.run.status}")
-        counted = Transition([Compare(keys.signals, "version", "<", SIGNALS_MAX + stored.run.signals_read)], [count])
-        counted.conditions.insert(0, Compare(keys.closed, "version", "==", 0))
+        has_room = Compare(keys.signals, "version", "<", SIGNALS_MAX + stored.run.signals_read)
+        counted = Transition([Compare(keys.closed, "version", "==", 0), has_room], [count])
         done = await store.txn(*new | deliver(stored, message) | counted, [Get(0, key)])
         if done.failed == 0 and isinstance(earlier := done.results[0], Found):
             if why := _check_repeat(run_id, message, earlier.value).error:
@@ -146,9 +146,8 @@ async def cancel(store: Store, run_id: str, *, now: int, check: Check = lambda _
         if run.claims and not (run.ticket and run.ticket.state == "waiting" and run.ticket.fresh):
             if (earlier := await store.get_record(key)) and not force:
                 break
-            cause = (
-                Failure(run.error.type, "", position=run.error.position) if run.error and run.error.position else None
-            )
+            error = run.error
+            cause = Failure(error.type, "", position=error.position) if error and error.position else None
             plan = deliver(stored, Message("cancel", now, FORCED if force else "", run.status, error=cause))
             plan.conditions.append(unchanged(key, earlier))
         else:  # nothing has executed, so nothing needs a worker to undo it

@@ -65,8 +65,8 @@ async def plan_retry(store: Store, stored: Stored, now: int, *, force: bool, dep
     rolling_back = compensations or (run.error is not None and run.error.position == ROLLBACK)
     if rolling_back and force:
         last = Transition([], move(run, replace(pending, uses_copies=True)))
-    if depth:  # the parent's failure may have cancelled this child
-        last.then.append(Delete(0, keys.cancel))
+    reopening = [Delete(0, keys.cancel)] if depth else []  # the parent's failure may have cancelled this child
+    last.then.extend(reopening)
     if rolling_back:
         failed = [entry for entry in compensations if entry.status != "completed"]
         if not failed and run.status != "paused":
@@ -83,16 +83,14 @@ async def plan_retry(store: Store, stored: Stored, now: int, *, force: bool, dep
             f"run {run.id!r} ran {effects[0].kind} {effects[0].name!r} after its failure, which may have undone "
             "earlier steps: start a new run, or force the retry, which discards such later results"
         )
+    if (run.status == "paused" or depth) and any(entry.in_doubt and entry.kind == "step" for entry in again):
+        # Its next attempts may not settle the doubt. The worker keeps that for a step that it takes to be interrupted.
+        last.then[:] = [*move(run, replace(pending, clean_claim=run.claims - 1)), *reopening]
     plans: list[Transition] = []
     writes: list[TxnOperation] = []
     for index, entry in enumerate(again + consequences):
         writes.append(Delete(0, keys.entry(entry.position)))
-        if entry.in_doubt and entry.kind == "step" and (run.status == "paused" or depth) and index < len(again):
-            # The entry stays, since the next attempts may not settle the doubt.
-            due = Entry(entry.position, entry.kind, entry.name, "waiting", now, due_at=now, after=entry.after)
-            due = replace(due, rules=entry.rules, typed=entry.typed, in_doubt=True)
-            writes[-1] = Put(0, keys.entry(entry.position), encode(due))
-        elif entry.kind == "child" and entry.ref:
+        if entry.kind == "child" and entry.ref:
             steps, continues = await _plan_child(store, run, entry, now, force, depth, wanted=index < len(again))
             plans += [guard | step for step in steps]
             if continues:

@@ -30,7 +30,8 @@ def silenced() -> Iterator[None]:
 
     with ExitStack() as undo:
         loggers = [logging.root, *logging.root.manager.loggerDict.values()]
-        for handler in {handler for logger in loggers for handler in getattr(logger, "handlers", ())}:
+        handlers = [handler for logger in loggers for handler in getattr(logger, "handlers", ())]
+        for handler in filter(None, {*handlers, logging.lastResort}):
             handler.addFilter(is_real)
             undo.callback(handler.removeFilter, is_real)
         yield

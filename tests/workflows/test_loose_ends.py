@@ -122,6 +122,63 @@ async def in_a_queue():
 
 
 @workflow
+async def no_saga():
+    await plain(await act("card"))
+
+
+@workflow
+async def optional():
+    await booked("seat")
+    with contextlib.suppress(TimeoutError):
+        await plain(await act("mail"))
+    await act("lock")
+    await act("card")
+
+
+@workflow
+async def tolerant(what):
+    with contextlib.suppress(TimeoutError):
+        await act("mail")
+    await act(what)
+
+
+@workflow
+async def tolerant_child():
+    await tolerant("card")
+    compensate(undo, "card")
+
+
+@workflow(timeout=5)
+async def race():
+    async def remind():
+        await act("mail")
+        await asyncio.sleep(60)
+
+    tasks = [asyncio.create_task(remind()), asyncio.create_task(wait_signal("approval"))]
+    await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
+    compensate(undo, "card")
+
+
+@workflow(timeout=5)
+async def polls_its_tasks():
+    async def ask():
+        await act("mail")
+        votes.append(await wait_signal("vote"))
+
+    votes, tasks = [], [asyncio.create_task(ask())]
+    while not votes:
+        await asyncio.wait(tasks)
+    compensate(undo, "card")
+
+
+@workflow
+async def two_groups():
+    await asyncio.gather(act("mail"), act("card", 1))
+    await asyncio.gather(act("seat"), act("lock"))
+    compensate(undo, "seat")
+
+
+@workflow
 async def ahead():
     for what in ("seat", "card", "mail"):
         compensate(undo, what)
@@ -236,6 +293,12 @@ CASES = [
     (ahead, {"mail": NO_ANSWER}, None, ["seat", "card", "undo mail", "undo card", "undo seat"]),
     (computes, {"card": NO_ANSWER}, "may have acted", []),
     (in_a_queue, {"card": Declined()}, "has completed beside a task", ["seat"]),
+    (no_saga, {"card": NO_ANSWER}, None, []),
+    (optional, {"mail": NO_ANSWER, "card": Declined()}, None, ["seat", "lock", "undo seat"]),
+    (tolerant_child, {"mail": NO_ANSWER, "card": Declined()}, None, []),
+    (race, {}, None, ["mail"]),
+    (polls_its_tasks, {}, None, ["mail"]),
+    (two_groups, {"card": Declined()}, None, ["mail"]),
     (in_finally, {"card": NO_ANSWER}, None, ["undo card"]),
     (after_gather, {"card": Declined()}, "has completed beside a task", ["seat"]),
     (after_gather, {"card": Declined(), "seat": Declined()}, None, []),
@@ -259,7 +322,7 @@ def test_a_run_pauses_exactly_if_its_rollback_would_leave_work_behind(flow, fail
     @simulated
     async def check(cluster, kv, runs):
         errors.update(failing)
-        async with Worker(kv, [flow, saga, relay, plain]):
+        async with Worker(kv, [flow, saga, relay, plain, tolerant]):
             await runs.start(flow, id="r")
             await asyncio.sleep(20)
             run = await runs.describe("r")
@@ -336,6 +399,53 @@ async def test_an_attempt_whose_worker_has_died_may_have_acted(cluster, kv, runs
     async with Worker(kv, [flow]):
         await asyncio.sleep(30)
     assert (await runs.describe("r")).error.type == "MissingCompensation"
+
+
+@simulated
+async def test_corrected_code_may_replace_the_step_that_is_in_doubt(cluster, kv, runs):
+    @workflow(name="in_turn")
+    async def corrected():
+        await booked("seat")
+        await undo("card")
+
+    errors["card"] = NO_ANSWER
+    async with Worker(kv, [in_turn]):
+        await reach(cluster, runs, await runs.start(in_turn, id="r"), "paused")
+    async with Worker(kv, [corrected]):
+        await runs.retry("r")
+        await runs.result("r")
+    assert done == ["seat", "undo card"]
+
+
+@simulated
+async def test_a_retry_settles_the_doubt_of_a_paused_run_that_has_been_cancelled(cluster, kv, runs):
+    errors["card"] = NO_ANSWER
+    async with Worker(kv, [in_turn]):
+        await reach(cluster, runs, await runs.start(in_turn, id="r"), "paused")
+        await runs.cancel("r")
+        await reach(cluster, runs, "r", "paused")
+        errors.clear()
+        await runs.retry("r")
+        await reach(cluster, runs, "r", "cancelled")
+    assert done == ["seat", "card", "undo card", "undo seat"]
+
+
+@simulated
+async def test_a_retry_does_not_go_back_to_a_step_whose_error_the_code_has_passed(cluster, kv, runs):
+    @workflow
+    async def flow():
+        with contextlib.suppress(TimeoutError):
+            await booked("lock")
+        await booked("seat")
+        await act("card")
+
+    errors.update(lock=NO_ANSWER, card=Declined())
+    async with Worker(kv, [flow]):
+        await reach(cluster, runs, await runs.start(flow, id="r"), "paused")
+        errors.clear()
+        await runs.retry("r")
+        await runs.result("r")
+    assert done == ["seat", "card"]
 
 
 @pytest.mark.parametrize("way_on", ["retry", "cancel"])

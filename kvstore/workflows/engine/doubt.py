@@ -24,5 +24,5 @@ def leaves_doubt(error: BaseException) -> bool:
         if (unsent := _UNSENT.search(names)) or _UNANSWERED.search(names):
             return not unsent
         doubt |= "ConnectionError" in names
-        cause = cause.__cause__ or cause.__context__
+        cause = cause.__cause__ if cause.__suppress_context__ else cause.__context__
     return doubt

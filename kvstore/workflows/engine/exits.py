@@ -103,7 +103,7 @@ class Exits:
         journal, run, retention = self._journal, self._run, self._workflow.retention
         status, result, error = outcome
         self.finishing = True
-        report = functools.partial(loose_ends.report, replay, journal.entries.values())
+        report = functools.partial(loose_ends.report, replay, journal.entries)
         while True:
             parent = None
             if run.parent is not None:

@@ -18,7 +18,7 @@ import math
 import sys
 from bisect import bisect_left
 from collections import defaultdict
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Awaitable, Callable, Iterable, Iterator, Mapping
 from types import FunctionType, ModuleType
 from typing import Any
 
@@ -35,63 +35,70 @@ DOUBTS_MAX = 5  # the latest ones. Each costs two replays
 _WORK = ("step", "child")
 
 
-def report(replay: Replay | None, entries: Iterable[Entry], message: Message) -> Message:
+def report(replay: Replay | None, entries: Mapping[str, Entry], message: Message) -> Message:
     """A child's message, with what its parent must know in case it rolls back."""
     if replay is None:
         return message
     if message.name == "completed":
-        dropped = bool(replay.compensations) or any(one.had_compensations for one in entries)
+        dropped = bool(replay.compensations) or any(one.had_compensations for one in entries.values())
         return replace(message, had_compensations=dropped)
-    doubtful = (one.in_doubt and one.status != "completed" for one in entries)
-    return replace(message, in_doubt=not replay.compensations.registered and any(doubtful))
+    origin = entries.get(message.error.position) if message.error else None
+    last = (one for one in entries.values() if (one.order >= origin.order if origin else one.status == "cancelled"))
+    doubt = any(one.in_doubt and one.status != "completed" for one in last)
+    return replace(message, in_doubt=doubt and not replay.compensations.registered)
 
 
 def find(replay: Replay, entries: Mapping[str, Entry], workflow: Workflow[..., Any], data: bytes) -> Failure | None:
     """The error with which a run pauses instead of rolling back, if any. `data` is its input."""
-
-    def suppose(start: int, chosen: Entry | None) -> Iterator[set[str]]:
-        """The positions of the calls that a compensation may follow, for either answer of the stand-ins."""
-        for answer in (True, False):
-            supposed = Supposition(replay, entries, start, answer=answer)  # type: ignore[abstract]  # a loop without I/O
-            with logs.silenced():
-                try:
-                    supposed.play(functools.partial(workflow.execute, data), chosen)
-                    follows = _Coverage(supposed, supposed.seen).follows
-                finally:
-                    supposed.discard()
-            yield (
-                {chosen.position}
-                if chosen and supposed.has_broken
-                else {e.position for e in supposed.seen if follows(e)}
-            )
-
     assert replay.ending is not None
     cause, covers = replay.ending.error, _Coverage(replay, entries.values())
     origin = entries.get(cause.position) if cause else None
-    work = [one for one in entries.values() if one.kind in _WORK and one.awaits and not covers.follows(one)]
-    work.sort(key=lambda one: one.order)
-    if child := next((one for one in work if one.had_compensations), None):
+    work = sorted((one for one in entries.values() if one.kind in _WORK and one.order), key=lambda one: one.order)
+    uncovered = [one for one in work if not covers.follows(one)]
+    if child := next((one for one in uncovered if one.had_compensations), None):
         return _failure(cause, child, "has completed, and dropped its compensations", "after the call", origin)
-    if not (work and (replay.compensations.registered or _may_compensate(workflow.function))):
+    code = getattr(inspect.unwrap(workflow.function), "__code__", None)
+    is_saga = bool(replay.compensations.registered) or "compensate" in getattr(code, "co_names", ())
+    if not (uncovered and (is_saga or _may_compensate(workflow.function))):
         return None
-    for step in [one for one in work if one.in_doubt and one.status != "completed"][-DOUBTS_MAX:]:
-        if any(step.position in covered for covered in suppose(step.after, step)):
-            ends = filter(None, (origin, _end_of(step, entries)))
+    suppose = functools.partial(_suppose, replay, entries, functools.partial(workflow.execute, data))
+    for step in [one for one in uncovered if one.in_doubt and one.status != "completed"][-DOUBTS_MAX:]:
+        # Otherwise the code has caught the error and gone on, and a retry must not go back to the step.
+        is_last = step is origin or not any(one.after >= step.order and one.status == "completed" for one in work)
+        if any(step.position in found or (broke and is_saga and is_last) for found, broke in suppose(step.after, step)):
+            ends = filter(None, (origin, _end_of(step, entries) if is_last else None))
             first = min(ends, key=lambda one: one.order, default=None) if cause else None
             return _failure(cause, step, "may have acted", "in a `finally` block around the call", first)
-    if parallel := [one for one in work if one.status == "completed" and "." in one.position]:
-        for covered in suppose(replay.branches_created().get(_branches_around(parallel[-1].position)[1], 0), None):
-            if done := next((one for one in parallel if one.position in covered), None):
+    if parallel := [one for one in uncovered if one.status == "completed" and "." in one.position and one.typed]:
+        for found, _ in suppose(replay.branches_created().get(_branches_around(parallel[-1].position)[1], 0), None):
+            if done := next((one for one in parallel if one.position in found), None):
                 return _failure(cause, done, "has completed beside a task that has not", "in its own task", origin)
     return None
 
 
+def _suppose(
+    replay: Replay, entries: Mapping[str, Entry], body: Callable[[], Awaitable[bytes]], start: int, chosen: Entry | None
+) -> Iterator[tuple[set[str], bool]]:
+    """For either answer of the stand-ins: the positions of the calls that a compensation follows, and `has_broken`."""
+    for answer in (True, False):
+        supposed = Supposition(replay, entries, start, answer=answer)  # type: ignore[abstract]  # a loop without I/O
+        with logs.silenced():
+            try:
+                supposed.play(body, chosen)
+                covers, unawaited = _Coverage(supposed, supposed.seen), supposed.unawaited or set()
+            finally:
+                supposed.discard()
+        awaited = (one for one in supposed.seen if chosen or unawaited.isdisjoint(_branches_around(one.position)))
+        yield {one.position for one in awaited if covers.follows(one)}, supposed.has_broken
+
+
 def _failure(cause: Failure | None, entry: Entry, state: str, place: str, again: Entry | None) -> Failure:
     """A retry of the run goes back to the call `again`."""
+    retry = "Retry the run, if need be with" if again else "Retry the run with"
     message = (
         f"nothing was undone after {cause.type if cause else 'the cancellation'}, because "
-        f"{label(entry.kind, entry.name)} {state}, and no compensation is registered for it. Retry the run, if need be "
-        f"with code that registers one {place}. Or undo it by hand, and cancel the run with force"
+        f"{label(entry.kind, entry.name)} {state}, and no compensation is registered for it. {retry} code that "
+        f"registers one {place}. Or undo it by hand, and cancel the run with force"
     )
     return Failure(MISSING_COMPENSATION, Diagnosis(message), position=again.position if again else ROLLBACK)
 
@@ -105,10 +112,9 @@ def _end_of(step: Entry, entries: Mapping[str, Entry]) -> Entry | None:
 
 
 def _may_compensate(function: Any) -> bool:
-    """Whether the function, its module or one that this imports from knows `compensate`. Others need no supposition."""
-    function = inspect.unwrap(function)
-    names = getattr(function, "__globals__", {})
-    spaces = [getattr(getattr(function, "__code__", None), "co_names", ()), names]
+    """Whether its module, or one that this imports from, knows `compensate`. Other workflows need no supposition."""
+    names = getattr(inspect.unwrap(function), "__globals__", {})
+    spaces = [names]
     for value in list(names.values()):
         if issubclass(type(value), ModuleType):
             module = value.__name__
@@ -141,9 +147,8 @@ class _Coverage:
         work = sorted((one for one in entries if one.kind in _WORK and one.order), key=lambda one: one.order)
         for entry in work:
             branches = _branches_around(entry.position)
-            for branch, time in zip(
-                branches, [*(created.get(one, 0) for one in branches[1:]), entry.after], strict=True
-            ):
+            times = [*(created.get(one, 0) for one in branches[1:]), entry.after]
+            for branch, time in zip(branches, times, strict=True):
                 self._outcomes[branch].append(entry.order)
                 self._went_on[branch].append(max([time, *self._went_on[branch][-1:]]))
 

@@ -4,7 +4,7 @@ Invariant: of the main task's own steps and children, only a chosen one has anot
 """
 
 import asyncio
-from collections.abc import Awaitable, Callable, Iterator, Mapping
+from collections.abc import Awaitable, Callable, Collection, Iterator, Mapping
 from contextlib import suppress
 from typing import Any
 
@@ -19,6 +19,7 @@ from kvstore.workflows.values import payload
 
 ROUNDS_MAX = 5  # of cancellations, for tasks that are nested or clean up
 USES_MAX = 100_000  # of a stand-in, which could keep a loop going
+CALLBACKS_MAX = 1_000  # and 20 for each task. Code may loop over tasks that end at once
 _SUPPOSED = b"supposed"  # the value of an entry that the run does not have
 
 
@@ -33,6 +34,8 @@ class Supposition(Rehearsal):
         self.watch = replay.watch
         self.seen = [one for one in known.values() if one.order]
         self.has_broken = False  # the code could not go on with the chosen step's stand-in
+        self.unawaited: set[str] | None = None  # the branches that had not ended at the main task's next registration
+        self._real_branches = replay.branches_created()
         self._later = sorted((one for one in entries.values() if one.order > start), key=lambda one: one.order)
         self._stand_in = _StandIn(answer)
         self._has_diverged = False
@@ -42,7 +45,7 @@ class Supposition(Rehearsal):
         """The `chosen` step or child succeeds too."""
         with suppress(WorkflowError):
             self.start(body)
-            self._has_diverged = True
+            self._has_diverged, self.callbacks_max = True, CALLBACKS_MAX + 20 * len(self._real_branches)
             for entry in self._later:
                 call = self.pending.get(entry.position)
                 if call is None or (call.kind, call.name) != (entry.kind, entry.name) or self.returned:
@@ -53,6 +56,8 @@ class Supposition(Rehearsal):
                     self.has_broken = self.held is not None or self._bugs > bugs
                 elif _is_kept(entry):
                     self._give(entry)
+            # In a race, the code goes on without the tasks that have done work, if another ends first.
+            self._end_tasks(spared={_outermost(one.position) for one in self.seen if one.kind in ("step", "child")})
             for _ in range(ROUNDS_MAX):
                 self._end_tasks()
 
@@ -60,14 +65,21 @@ class Supposition(Rehearsal):
         self.seen.append(replace(entry, order=self.order + 1, awaits=False))
         self.deliver(self.seen[-1])
 
-    def _end_tasks(self) -> None:
+    def _end_tasks(self, spared: Collection[str] = ()) -> None:
         for call in [one for one in self.pending.values() if one.kind == "now"]:
             self._give(Entry(call.position, call.kind, call.name, "completed", call.time))
         self._awaits = False
         with self.entered():
-            for task in [one for one in self.tasks if one is not self._main]:
-                task.cancel()
+            for task in list(self.tasks):
+                branch = _outermost(self._branches[task].prefix)
+                if branch and branch in self._real_branches and branch not in spared:
+                    task.cancel()
             self.run_ready()
+
+    def note_registration(self) -> None:
+        super().note_registration()
+        if self._has_diverged and self.unawaited is None and not self._branch().prefix:
+            self.unawaited = {self._branches[task].prefix for task in self.tasks} - {""}
 
     def receive(self, entry: Entry, read: Callable[[bytes], payload.Received]) -> Any:
         return self._stand_in if entry.value is _SUPPOSED else super().receive(entry, read)
@@ -86,6 +98,11 @@ class Supposition(Rehearsal):
 
     def note_dropped(self, call: str, *, certain: bool = False) -> None:
         """A task that is cancelled before it begins drops the coroutine that `_succeeding` would have awaited."""
+
+
+def _outermost(position: str) -> str:
+    """The branch of the main task's own task that a call or branch is in, if any."""
+    return position[: position.find(".") + 1]
 
 
 def _is_kept(entry: Entry) -> bool:
