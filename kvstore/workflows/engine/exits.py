@@ -63,15 +63,14 @@ class Exits:
         if replay.outcome is not None and replay.outcome.status != "paused":  # the run finishes with its next write
             return False
         journal.is_closed = closed
-        plan = transitions.Transition(
-            [], [Put(0, journal.keys.closed, b"") if closed else Delete(0, journal.keys.closed)]
-        )
+        closing = transitions.Transition([], [Put(0, journal.keys.closed, b"")])
+        opening = transitions.Transition([], [Delete(0, journal.keys.closed)])
         if not (closed and journal.has_unwritten_timeouts):
-            journal.unwritten.append(plan)
+            journal.unwritten.append(closing if closed else opening)
             return False
-        await journal.write(plan)
+        await journal.write(closing)
         if withdrawn := await journal.withdraw_timeouts():
-            journal.unwritten.append(transitions.Transition([], [Delete(0, journal.keys.closed)]))
+            journal.unwritten.append(opening)
         return withdrawn
 
     async def release(self, run: Run) -> Result:
@@ -111,14 +110,7 @@ class Exits:
             now = journal.now()
             expiry = None if retention is None else after(now, retention)
             plan = transitions.finish(
-                run,
-                status,
-                now,
-                result=result,
-                error=error,
-                expires_at=expiry,
-                parent=parent,
-                report=report,
+                run, status, now, result=result, error=error, expires_at=expiry, parent=parent, report=report
             )
             if timed_out := journal.has_unwritten_timeouts:
                 plan.conditions.append(transitions.no_message_since(run, journal.wake))
