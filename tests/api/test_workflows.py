@@ -234,7 +234,7 @@ async def test_a_signal_starts_its_run(api):
 async def test_a_repeated_fork_of_a_paused_run_reports_its_first_outcome(api):
     @step(retries=0)
     async def decline() -> None:
-        raise ConnectionError
+        raise ConnectionRefusedError
 
     @workflow(on_error="pause")
     async def declined() -> None:
