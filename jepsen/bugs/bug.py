@@ -162,7 +162,7 @@ def _patched_copy(patches: tuple[Patch, ...]) -> Iterator[Path]:
 
 def _require_imported(root: Path) -> None:
     """A `.pth` file can put another checkout before PYTHONPATH. The processes would then run without the bug."""
-    command = (sys.executable, "-c", "import importlib.util as u; print(u.find_spec('kvstore').origin)")
+    command = (sys.executable, "-c", "import importlib.util as u, sys; sys.stdout.write(u.find_spec('kvstore').origin)")
     origin = subprocess.check_output(command, env=os.environ | Program(root, 0).variables, text=True).strip()
     if not Path(origin).is_relative_to(root):
         raise StalePatch(f"new processes import {origin} instead of the patched copy on PYTHONPATH")
