@@ -76,6 +76,7 @@ async def start(store: Store, fork: Fork, *, nonce: str, now: int, trace: str = 
     if not fork.force:
         await _require_children_finished(store, contents)
         _require_no_doubt(source.run, contents, kept)
+        _require_no_second_effect(source.run, contents, kept, fork)
         if source.run.status == "paused":
             _require_replaceable(source.run, contents, kept)
     run = replace(_new_run(source.run, contents, fork, nonce, now), trace=trace)
@@ -219,6 +220,19 @@ def _require_no_doubt(source: Run, contents: Contents, kept: list[Entry]) -> Non
             raise RunConflict(
                 f"{entry.kind} {entry.name!r} of run {source.id!r} may have acted, and the fork would repeat it with "
                 "a new idempotency key: retry the run, which keeps the key, or force the fork"
+            )
+
+
+def _require_no_second_effect(source: Run, contents: Contents, kept: list[Entry], fork: Fork) -> None:
+    """A step that has a compensation has an effect. Its caller has asked only for the chosen step's to be repeated."""
+    journal = list(contents.journal.values())
+    positions = {entry.position for entry in (*kept, _chosen(source, journal, fork.from_step))}
+    for entry in sorted(journal, key=lambda entry: entry.order):
+        is_repeated = entry.kind in _STEPS and entry.status == "completed" and entry.position not in positions
+        if is_repeated and entry.order < source.undoable_before:
+            raise RunConflict(
+                f"the fork would also repeat {entry.kind} {entry.name!r}, whose effect in run {source.id!r} has not "
+                "been undone: choose a later step, or force the fork"
             )
 
 

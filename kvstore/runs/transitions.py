@@ -9,7 +9,6 @@ Invariant: no message is lost. `deliver` writes the message and the wake key, pr
     read no later than the inbox. If the owner dies instead, `release` makes the run pending.
 """
 
-from collections.abc import Callable
 from typing import Any, NamedTuple
 
 from msgspec.structs import replace
@@ -199,19 +198,16 @@ def finish(
     error: Failure | None = None,
     expires_at: int | None = None,
     parent: Stored | None = None,
-    report: Callable[[Message], Message] = lambda message: message,
 ) -> Transition:
-    """`parent` is the current record of `run.parent`. If condition 1 fails, read that again.
-
-    `report` completes the message to it.
-    """
+    """`parent` is the current record of `run.parent`. If condition 1 fails, read that again."""
     body, notes = envelope.split(result or b"")
     run = replace(run, result_notes=notes) if notes else run
     plan = Transition([owned(run)], move(run, with_status(run, status, now, error=error, expires_at=expires_at)))
     if result is not None:
         plan.then.append(Put(0, RunKeys(run.id).result, body))
     if parent and run.parent and parent.run.nonce == run.parent.nonce and not parent.run.deleting:
-        plan |= deliver(parent, report(Message("child", now, run.parent.position, status, result, error)))
+        message = Message("child", now, run.parent.position, status, result, error, in_doubt=run.in_doubt)
+        plan |= deliver(parent, replace(message, had_compensations=run.undoable_before > 0))
     return plan
 
 

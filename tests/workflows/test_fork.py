@@ -560,7 +560,8 @@ async def test_a_fork_that_times_out_runs_only_its_own_compensations(cluster, kv
         await runs.signal("r", "go", start=(book,))
         assert await stopped(runs, "r") == ("completed", "ab")
         assert await stopped(runs, await runs.fork("r", from_step="b")) == ("paused", "bd")
-        assert await stopped(runs, await runs.fork("r", from_step="a")) == ("failed", "abdu")  # it keeps no step
+        keeps_no_step = await runs.fork("r", from_step="a", force=True)
+        assert await stopped(runs, keeps_no_step) == ("failed", "abdu")
 
 
 @simulated

@@ -179,6 +179,72 @@ async def two_groups():
 
 
 @workflow
+async def by_class():
+    if isinstance(await act("card"), dict):
+        compensate(undo, "card")
+
+
+@workflow
+async def by_pattern():
+    match await act("card"):
+        case {"status": "ok"}:
+            compensate(undo, "card")
+
+
+@workflow
+async def group_computes():
+    results = await asyncio.gather(act("seat", 2), act("card", 1))
+    compensate(undo, ",".join(one["id"] for one in results))
+
+
+@workflow
+async def group_by_class():
+    seat, card = await asyncio.gather(act("seat", 2), act("card", 1))
+    if isinstance(card, dict):
+        compensate(undo, seat["id"])
+
+
+@workflow
+async def checks_its_lookups():
+    await booked("seat")
+    for result in await asyncio.gather(act("price"), act("card"), return_exceptions=True):
+        if isinstance(result, Exception):
+            raise result
+
+
+@workflow
+async def passes_it_on():
+    await booked("seat")
+    result = await act("card")
+    await asyncio.gather(act(result), plain(result["id"]))
+
+
+@workflow
+async def mixed(what):
+    await booked("lock")
+    await act(what)
+
+
+@workflow
+async def through_a_saga():
+    await mixed("card")
+    compensate(undo, "card")
+
+
+@workflow(timeout=5)
+async def race_by_class():
+    async def remind():
+        await act("mail")
+        await asyncio.sleep(60)
+
+    await booked("seat")
+    reminder, approval = asyncio.create_task(remind()), asyncio.create_task(wait_signal("approval"))
+    await asyncio.wait([reminder, approval], return_when=asyncio.FIRST_COMPLETED)
+    if isinstance(approval.result(), dict):
+        reminder.cancel()
+
+
+@workflow
 async def ahead():
     for what in ("seat", "card", "mail"):
         compensate(undo, what)
@@ -299,6 +365,14 @@ CASES = [
     (race, {}, None, ["mail"]),
     (polls_its_tasks, {}, None, ["mail"]),
     (two_groups, {"card": Declined()}, None, ["mail"]),
+    (by_class, {"card": NO_ANSWER}, "may have acted", []),
+    (by_pattern, {"card": NO_ANSWER}, "may have acted", []),
+    (group_computes, {"card": Declined()}, "has completed beside a task", ["seat"]),
+    (group_by_class, {"card": Declined()}, "has completed beside a task", ["seat"]),
+    (checks_its_lookups, {"card": Declined()}, None, ["seat", "price", "undo seat"]),
+    (passes_it_on, {"card": NO_ANSWER}, None, ["seat", "undo seat"]),
+    (through_a_saga, {"card": NO_ANSWER}, "child 'mixed' may have acted", ["lock", "undo lock"]),
+    (race_by_class, {}, None, ["seat", "mail", "undo seat"]),
     (in_finally, {"card": NO_ANSWER}, None, ["undo card"]),
     (after_gather, {"card": Declined()}, "has completed beside a task", ["seat"]),
     (after_gather, {"card": Declined(), "seat": Declined()}, None, []),
@@ -322,7 +396,7 @@ def test_a_run_pauses_exactly_if_its_rollback_would_leave_work_behind(flow, fail
     @simulated
     async def check(cluster, kv, runs):
         errors.update(failing)
-        async with Worker(kv, [flow, saga, relay, plain, tolerant]):
+        async with Worker(kv, [flow, saga, relay, plain, tolerant, mixed]):
             await runs.start(flow, id="r")
             await asyncio.sleep(20)
             run = await runs.describe("r")
@@ -446,6 +520,29 @@ async def test_a_retry_does_not_go_back_to_a_step_whose_error_the_code_has_passe
         await runs.retry("r")
         await runs.result("r")
     assert done == ["seat", "card"]
+
+
+@pytest.mark.parametrize("paying", [booked, saga], ids=["step", "child"])
+def test_a_fork_needs_force_to_repeat_a_later_step_that_has_a_compensation(paying):
+    @workflow(name="order")
+    async def order():
+        await act("quote")
+        await paying("card")
+        await act("ship")
+        await act("mail")
+
+    @simulated
+    async def check(cluster, kv, runs):
+        async with Worker(kv, [order, saga]):
+            await runs.result(await runs.start(order, id="r"))
+            done.clear()
+            with pytest.raises(RunConflict, match="would also repeat"):
+                await runs.fork("r", from_step=1)
+            await runs.result(await runs.fork("r", from_step=3))
+            await runs.result(await runs.fork("r", from_step=1, force=True))
+        assert done == ["ship", "mail", "quote", "card", "ship", "mail"]
+
+    check()
 
 
 @pytest.mark.parametrize("way_on", ["retry", "cancel"])

@@ -107,6 +107,7 @@ class CancellableTask(asyncio.Task[Any]):
     last_sites: Sites = ()  # of its latest call or new task. While it is owed a cancellation, also of its latest wait
     watched = False  # the code has awaited it, or looked at its outcome
     has_failed = False
+    has_given_result = False
     _gathered = False  # then only an await of the gathering counts
     _requests: tuple[_Request, ...] = ()  # one for each `cancel`, as asyncio counts them
     _withdrawn: _Request | None = None  # by `uncancel`, since the last call
@@ -135,6 +136,7 @@ class CancellableTask(asyncio.Task[Any]):
 
     def result(self) -> Any:
         self.watched |= not self._gathered
+        self.has_given_result = True
         return super().result()
 
     def add_done_callback(self, callback: Any, /, **options: Any) -> None:

@@ -54,7 +54,7 @@ class Exits:
         plan = transitions.suspend(run, journal.now(), wake=journal.wake, until=until, waiting_for=reason)
         return Result.WAITING if await journal.leave(plan, "waiting") else None
 
-    async def close_inbox(self, replay: Replay, closed: bool) -> bool:
+    async def close_inbox(self, replay: Replay) -> bool:
         """Refuse signals during a rollback, or accept them again after corrected code has called it off.
 
         Returns whether a signal has just arrived whose timeout began the rollback. That timeout is then withdrawn.
@@ -62,7 +62,7 @@ class Exits:
         journal = self._journal
         if replay.outcome is not None and replay.outcome.status != "paused":  # the run finishes with its next write
             return False
-        journal.is_closed = closed
+        journal.is_closed = closed = replay.rolls_back
         closing = transitions.Transition([], [Put(0, journal.keys.closed, b"")])
         opening = transitions.Transition([], [Delete(0, journal.keys.closed)])
         if not (closed and journal.has_unwritten_timeouts):
@@ -86,7 +86,8 @@ class Exits:
                 return await self.hold(replace(self._run, clean_claim=self._run.claims), outcome.error, replay.error)
             outcome = outcome._replace(status="cancelled")
         logs.signals_unseen(self._run, [entry.name for entry in replay.unseen_signals()])
-        return await self._finish(outcome, replay.error, replay)
+        self._run = loose_ends.noted(self._run, replay, self._journal.entries, outcome)
+        return await self._finish(outcome, replay.error)
 
     async def _continue(self, arguments: bytes, replay: Replay) -> Result:
         if self._journal.cancel is not None and not replay.order:  # code that never waits would never see it
@@ -95,23 +96,18 @@ class Exits:
         await continuation.continue_run(self._journal, arguments, self._versions[version], replay.unseen_signals())
         return Result.CONTINUED
 
-    async def _finish(
-        self, outcome: Outcome, raised: BaseException | None = None, replay: Replay | None = None
-    ) -> Result:
+    async def _finish(self, outcome: Outcome, raised: BaseException | None = None) -> Result:
         """Invariant: if the code ended after a signal timed out, that signal is either refused or read."""
         journal, run, retention = self._journal, self._run, self._workflow.retention
         status, result, error = outcome
         self.finishing = True
-        report = functools.partial(loose_ends.report, replay, journal.entries)
         while True:
             parent = None
             if run.parent is not None:
                 parent = await journal.persist(functools.partial(store.find, self._journal.kv, run.parent.id))
             now = journal.now()
             expiry = None if retention is None else after(now, retention)
-            plan = transitions.finish(
-                run, status, now, result=result, error=error, expires_at=expiry, parent=parent, report=report
-            )
+            plan = transitions.finish(run, status, now, result=result, error=error, expires_at=expiry, parent=parent)
             if timed_out := journal.has_unwritten_timeouts:
                 plan.conditions.append(transitions.no_message_since(run, journal.wake))
             if await (journal.leave(plan, status) if error is None else self._leave(plan, status, error, raised)):

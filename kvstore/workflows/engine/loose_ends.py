@@ -18,34 +18,33 @@ import math
 import sys
 from bisect import bisect_left
 from collections import defaultdict
-from collections.abc import Awaitable, Callable, Iterable, Iterator, Mapping
-from types import FunctionType, ModuleType
+from collections.abc import Awaitable, Callable, Iterable, Mapping
+from types import ModuleType
 from typing import Any
 
 from msgspec.structs import replace
 
-from kvstore.runs.records import Diagnosis, Entry, Failure, Message
+from kvstore.runs.records import Diagnosis, Entry, Failure, Run
 from kvstore.runs.retry import MISSING_COMPENSATION, ROLLBACK
 from kvstore.workflows import logs
 from kvstore.workflows.definitions import Workflow
-from kvstore.workflows.engine.replay import Replay, label
+from kvstore.workflows.engine.replay import Outcome, Replay, label
 from kvstore.workflows.engine.supposition import Supposition
 
 DOUBTS_MAX = 5  # the latest ones. Each costs two replays
 _WORK = ("step", "child")
 
 
-def report(replay: Replay | None, entries: Mapping[str, Entry], message: Message) -> Message:
-    """A child's message, with what its parent must know in case it rolls back."""
-    if replay is None:
-        return message
-    if message.name == "completed":
-        dropped = bool(replay.compensations) or any(one.had_compensations for one in entries.values())
-        return replace(message, had_compensations=dropped)
-    origin = entries.get(message.error.position) if message.error else None
+def noted(run: Run, replay: Replay, entries: Mapping[str, Entry], outcome: Outcome) -> Run:
+    """The record of a run that finishes, with what its parent's rollback and its forks must know."""
+    if outcome.status == "completed":
+        orders = [one.order for one in replay.compensations.registered[-1:]]
+        orders += (one.order for one in entries.values() if one.had_compensations)
+        return replace(run, undoable_before=max(orders, default=-1) + 1, in_doubt=False)
+    origin = entries.get(outcome.error.position) if outcome.error else None
     last = (one for one in entries.values() if (one.order >= origin.order if origin else one.status == "cancelled"))
-    doubt = any(one.in_doubt and one.status != "completed" for one in last)
-    return replace(message, in_doubt=doubt and not replay.compensations.registered)
+    doubtful = [one for one in last if one.in_doubt and one.status != "completed"]
+    return replace(run, in_doubt=bool(doubtful) and not all(map(_Coverage(replay, entries.values()).follows, doubtful)))
 
 
 def find(replay: Replay, entries: Mapping[str, Entry], workflow: Workflow[..., Any], data: bytes) -> Failure | None:
@@ -59,37 +58,52 @@ def find(replay: Replay, entries: Mapping[str, Entry], workflow: Workflow[..., A
         return _failure(cause, child, "has completed, and dropped its compensations", "after the call", origin)
     code = getattr(inspect.unwrap(workflow.function), "__code__", None)
     is_saga = bool(replay.compensations.registered) or "compensate" in getattr(code, "co_names", ())
-    if not (uncovered and (is_saga or _may_compensate(workflow.function))):
+    if not (uncovered and (is_saga or _is_compensate_imported())):
         return None
     suppose = functools.partial(_suppose, replay, entries, functools.partial(workflow.execute, data))
     for step in [one for one in uncovered if one.in_doubt and one.status != "completed"][-DOUBTS_MAX:]:
         # Otherwise the code has caught the error and gone on, and a retry must not go back to the step.
         is_last = step is origin or not any(one.after >= step.order and one.status == "completed" for one in work)
-        if any(step.position in found or (broke and is_saga and is_last) for found, broke in suppose(step.after, step)):
+        suspects = {step.position} if is_saga and is_last else set()
+        if step.position in suppose(step.after, step, suspects):
             ends = filter(None, (origin, _end_of(step, entries) if is_last else None))
             first = min(ends, key=lambda one: one.order, default=None) if cause else None
             return _failure(cause, step, "may have acted", "in a `finally` block around the call", first)
     if parallel := [one for one in uncovered if one.status == "completed" and "." in one.position and one.typed]:
-        for found, _ in suppose(replay.branches_created().get(_branches_around(parallel[-1].position)[1], 0), None):
-            if done := next((one for one in parallel if one.position in found), None):
-                return _failure(cause, done, "has completed beside a task that has not", "in its own task", origin)
+        start = replay.branches_created().get(_branches_around(parallel[-1].position)[1], 0)
+        taken = replay.branches_with_results()
+        dropped = (one for one in parallel if one.order > start and _branches_around(one.position)[1] not in taken)
+        found = suppose(start, None, {one.position for one in dropped} if is_saga else set())
+        if done := next((one for one in parallel if one.position in found), None):
+            return _failure(cause, done, "has completed beside a task that has not", "in its own task", origin)
     return None
 
 
 def _suppose(
-    replay: Replay, entries: Mapping[str, Entry], body: Callable[[], Awaitable[bytes]], start: int, chosen: Entry | None
-) -> Iterator[tuple[set[str], bool]]:
-    """For either answer of the stand-ins: the positions of the calls that a compensation follows, and `has_broken`."""
+    replay: Replay,
+    entries: Mapping[str, Entry],
+    body: Callable[[], Awaitable[bytes]],
+    start: int,
+    chosen: Entry | None,
+    suspects: set[str],
+) -> set[str]:
+    """The positions of the calls that a compensation follows, for either answer of the stand-ins.
+
+    If it is unclear what the code would do, one is taken to follow each of the `suspects`.
+    """
+    found = set()
     for answer in (True, False):
         supposed = Supposition(replay, entries, start, answer=answer)  # type: ignore[abstract]  # a loop without I/O
         with logs.silenced():
             try:
                 supposed.play(body, chosen)
                 covers, unawaited = _Coverage(supposed, supposed.seen), supposed.unawaited or set()
+                positions = {one.position for one in supposed.seen if covers.follows(one)}
+                positions |= suspects if supposed.is_unclear else set()
             finally:
                 supposed.discard()
-        awaited = (one for one in supposed.seen if chosen or unawaited.isdisjoint(_branches_around(one.position)))
-        yield {one.position for one in awaited if covers.follows(one)}, supposed.has_broken
+        found |= {one for one in positions if chosen or unawaited.isdisjoint(_branches_around(one))}
+    return found
 
 
 def _failure(cause: Failure | None, entry: Entry, state: str, place: str, again: Entry | None) -> Failure:
@@ -111,18 +125,12 @@ def _end_of(step: Entry, entries: Mapping[str, Entry]) -> Entry | None:
     return max(timers, key=lambda one: one.order, default=None)
 
 
-def _may_compensate(function: Any) -> bool:
-    """Whether its module, or one that this imports from, knows `compensate`. Other workflows need no supposition."""
-    names = getattr(inspect.unwrap(function), "__globals__", {})
-    spaces = [names]
-    for value in list(names.values()):
-        if issubclass(type(value), ModuleType):
-            module = value.__name__
-        else:  # asking an instance could run a proxy's code
-            module = (value if issubclass(type(value), (type, FunctionType)) else type(value)).__module__
-        if not str(module).startswith("kvstore"):
-            spaces.append(getattr(sys.modules.get(module), "__dict__", ()))
-    return any("compensate" in space for space in spaces)
+def _is_compensate_imported() -> bool:
+    """Whether a module of the application has it, or a package that does. Otherwise no supposition is needed."""
+    packages = [sys.modules["kvstore"], sys.modules["kvstore.workflows"]]
+    known = {id(one) for one in (*packages, packages[-1].compensate)}
+    modules = (module for name, module in list(sys.modules.items()) if name.partition(".")[0] != "kvstore")
+    return any(not known.isdisjoint(map(id, list(vars(one).values()))) for one in modules if type(one) is ModuleType)
 
 
 def _branches_around(position: str) -> list[str]:

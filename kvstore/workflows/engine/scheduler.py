@@ -91,7 +91,7 @@ _TASK_CLASSES = {  # by the base class, and whether the task waits for a signal
 
 class Scheduler(asyncio.AbstractEventLoop):
     frozen = False  # tasks are cancelled as before release 0.6.0
-    callbacks_max = 0  # if it is not CALLBACKS_MAX
+    callbacks_max = CALLBACKS_MAX
     python = "current"  # one of PYTHONS
     watch: Callable[[], AbstractContextManager[None]] = staticmethod(nullcontext)  # may interrupt the code
 
@@ -125,7 +125,7 @@ class Scheduler(asyncio.AbstractEventLoop):
             self.callback = None
 
     def _run_callbacks(self) -> None:
-        for _ in range(self.callbacks_max or CALLBACKS_MAX):
+        for _ in range(self.callbacks_max):
             if self.problem is not None:
                 raise self.problem
             if not self._queue:

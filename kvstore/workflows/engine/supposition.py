@@ -4,6 +4,7 @@ Invariant: of the main task's own steps and children, only a chosen one has anot
 """
 
 import asyncio
+import functools
 from collections.abc import Awaitable, Callable, Collection, Iterator, Mapping
 from contextlib import suppress
 from typing import Any
@@ -24,7 +25,10 @@ _SUPPOSED = b"supposed"  # the value of an entry that the run does not have
 
 
 class Supposition(Rehearsal):
-    """Follows the journal up to the order `start`. From there on, a task that fails returns a stand-in instead."""
+    """Follows the journal up to the order `start`. From there on, a task that fails returns a stand-in instead.
+
+    Invariant: the library neither copies nor checks the arguments of calls, so only the code looks at a stand-in.
+    """
 
     supposes = True
 
@@ -33,27 +37,25 @@ class Supposition(Rehearsal):
         super().__init__(replay.run, known, replay.payloads)
         self.watch = replay.watch
         self.seen = [one for one in known.values() if one.order]
-        self.has_broken = False  # the code could not go on with the chosen step's stand-in
-        self.unawaited: set[str] | None = None  # the branches that had not ended at the main task's next registration
+        self.is_unclear = False  # the code has asked for a stand-in's class, or could not go on with one
+        self.unawaited: set[str] | None = None  # the branches that had not ended when the main task went on
         self._real_branches = replay.branches_created()
         self._later = sorted((one for one in entries.values() if one.order > start), key=lambda one: one.order)
-        self._stand_in = _StandIn(answer)
+        self._stand_in = _StandIn(answer, self._note_unclear)
         self._has_diverged = False
-        self._bugs = 0  # in tasks, since then
+        self._has_stood_in = False
 
     def play(self, body: Callable[[], Awaitable[bytes]], chosen: Entry | None) -> None:
         """The `chosen` step or child succeeds too."""
         with suppress(WorkflowError):
-            self.start(body)
+            self.start(functools.partial(self._watching, body))
             self._has_diverged, self.callbacks_max = True, CALLBACKS_MAX + 20 * len(self._real_branches)
             for entry in self._later:
                 call = self.pending.get(entry.position)
                 if call is None or (call.kind, call.name) != (entry.kind, entry.name) or self.returned:
                     continue
                 if entry is chosen:
-                    self.has_broken, bugs = True, self._bugs
                     self._give(replace(entry, status="completed", value=_SUPPOSED, validated=b"", error=None))
-                    self.has_broken = self.held is not None or self._bugs > bugs
                 elif _is_kept(entry):
                     self._give(entry)
             # In a race, the code goes on without the tasks that have done work, if another ends first.
@@ -78,11 +80,26 @@ class Supposition(Rehearsal):
 
     def note_registration(self) -> None:
         super().note_registration()
+        self._note_main_task()
+
+    def _note_main_task(self) -> None:
         if self._has_diverged and self.unawaited is None and not self._branch().prefix:
             self.unawaited = {self._branches[task].prefix for task in self.tasks} - {""}
 
+    def _note_unclear(self) -> None:
+        self.is_unclear = True
+        self._note_main_task()
+
+    def _note_raised(self, error: Exception) -> None:
+        if self._has_stood_in and self.causes.bugs_in(error):
+            self._note_unclear()
+
+    def _stand(self) -> Any:
+        self._has_stood_in = True
+        return self._stand_in
+
     def receive(self, entry: Entry, read: Callable[[bytes], payload.Received]) -> Any:
-        return self._stand_in if entry.value is _SUPPOSED else super().receive(entry, read)
+        return self._stand() if entry.value is _SUPPOSED else super().receive(entry, read)
 
     def create_task(self, coro: Any, **options: Any) -> asyncio.Task[Any]:
         return super().create_task(self._succeeding(coro) if self._created else coro, **options)
@@ -93,8 +110,16 @@ class Supposition(Rehearsal):
         except (Exception, asyncio.CancelledError) as error:
             if not self._has_diverged:
                 raise
-            self._bugs += isinstance(error, Exception) and bool(self.causes.bugs_in(error))
-            return self._stand_in
+            if isinstance(error, Exception):
+                self._note_raised(error)
+            return self._stand()
+
+    async def _watching(self, body: Callable[[], Awaitable[bytes]]) -> bytes:
+        try:
+            return await body()
+        except Exception as error:
+            self._note_raised(error)
+            raise
 
     def note_dropped(self, call: str, *, certain: bool = False) -> None:
         """A task that is cancelled before it begins drops the coroutine that `_succeeding` would have awaited."""
@@ -112,13 +137,20 @@ def _is_kept(entry: Entry) -> bool:
     return entry.status == "completed" and entry.kind != "sleep"
 
 
+@Mapping.register  # for the patterns of `match`
 class _StandIn:
     """The result of a call that has none. Every part of it is itself, and every test of it gives `answer`."""
 
-    __slots__ = ("_answer", "_uses")
+    __slots__ = ("_answer", "_on_class", "_uses")
 
-    def __init__(self, answer: bool) -> None:
-        self._answer, self._uses = answer, 0
+    def __init__(self, answer: bool, on_class: Callable[[], None]) -> None:
+        self._answer, self._on_class, self._uses = answer, on_class, 0
+
+    @property  # type: ignore[misc]
+    def __class__(self) -> type:
+        """`isinstance` and `match` read this before they say no."""
+        self._on_class()
+        return _StandIn
 
     def __repr__(self) -> str:
         return "<no result: the worker is only looking for compensations>"
@@ -146,7 +178,7 @@ class _StandIn:
     def __iter__(self) -> Iterator[Any]:
         return iter((self, self))  # a pair is what code most often unpacks
 
-    __getitem__ = __call__ = __deepcopy__ = __neg__ = __truediv__ = _itself
+    __getitem__ = __call__ = __neg__ = __truediv__ = _itself
     __add__ = __radd__ = __sub__ = __rsub__ = __mul__ = __rmul__ = _itself
     __bool__ = __eq__ = __lt__ = __le__ = __gt__ = __ge__ = __contains__ = _test
     __len__ = __index__
