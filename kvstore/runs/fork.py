@@ -212,14 +212,14 @@ def _require_replaceable(source: Run, contents: Contents, kept: list[Entry]) -> 
 
 def _require_no_doubt(source: Run, contents: Contents, kept: list[Entry]) -> None:
     """A service could not tell that the fork's call repeats one whose answer was lost."""
-    if source.status not in ("failed", "paused") or _has_compensated(contents):
+    if source.status != "paused" and not (source.status == "failed" and source.in_doubt):
         return
     positions = {entry.position for entry in kept}
     for entry in contents.journal.values():
         if entry.in_doubt and entry.status != "completed" and entry.position not in positions:
             raise RunConflict(
                 f"{entry.kind} {entry.name!r} of run {source.id!r} may have acted, and the fork would repeat it with "
-                "a new idempotency key: retry the run, which keeps the key, or force the fork"
+                "a new idempotency key: retry the run if it was not rolled back, or check the step and force the fork"
             )
 
 
@@ -227,7 +227,7 @@ def _require_no_second_effect(source: Run, contents: Contents, kept: list[Entry]
     """A step that has a compensation has an effect. Its caller has asked only for the chosen step's to be repeated."""
     journal = list(contents.journal.values())
     positions = {entry.position for entry in (*kept, _chosen(source, journal, fork.from_step))}
-    for entry in sorted(journal, key=lambda entry: entry.order):
+    for entry in sorted(journal, key=lambda entry: -entry.order):  # a compensation follows the latest of them
         is_repeated = entry.kind in _STEPS and entry.status == "completed" and entry.position not in positions
         if is_repeated and entry.order < source.undoable_before:
             raise RunConflict(

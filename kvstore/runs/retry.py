@@ -176,6 +176,8 @@ async def _plan_child(
         except RolledBack:
             if not force:
                 message = f"child run {child.id!r} was rolled back: force the retry to start a new child"
+                if child.in_doubt:
+                    message += ". First check its last step, which may have acted: that would get a new idempotency key"
                 raise RunConflict(message) from None
     # Detach the old child, so that it can never report in place of the new one.
     return [forget | Transition([], move(child, replace(child, parent=None)))], False

@@ -28,7 +28,13 @@ def silenced() -> Iterator[None]:
     def is_real(_: logging.LogRecord) -> bool:
         return not is_replaying()
 
+    def without_arguments(*parts: Any, **named: Any) -> logging.LogRecord:  # a record looks at its first argument
+        return factory(*parts[:5], () if is_replaying() else parts[5], *parts[6:], **named)
+
+    factory = logging.getLogRecordFactory()
     with ExitStack() as undo:
+        logging.setLogRecordFactory(without_arguments)
+        undo.callback(logging.setLogRecordFactory, factory)
         loggers = [logging.root, *logging.root.manager.loggerDict.values()]
         handlers = [handler for logger in loggers for handler in getattr(logger, "handlers", ())]
         for handler in filter(None, {*handlers, logging.lastResort}):

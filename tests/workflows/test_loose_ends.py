@@ -8,7 +8,18 @@ import random
 import pytest
 
 from jepsen import simulate
-from kvstore.workflows import FailRun, RunConflict, Worker, Workflows, compensate, current, step, wait_signal, workflow
+from kvstore.workflows import (
+    FailRun,
+    RunConflict,
+    Worker,
+    Workflows,
+    compensate,
+    current,
+    publish,
+    step,
+    wait_signal,
+    workflow,
+)
 from kvstore.workflows.engine.doubt import leaves_doubt
 from tests.workflows.simulated import reach, serve, simulated
 
@@ -216,7 +227,8 @@ async def checks_its_lookups():
 async def passes_it_on():
     await booked("seat")
     result = await act("card")
-    await asyncio.gather(act(result), plain(result["id"]))
+    await publish("card", result)
+    await asyncio.gather(act(result), plain(result))
 
 
 @workflow
@@ -242,6 +254,57 @@ async def race_by_class():
     await asyncio.wait([reminder, approval], return_when=asyncio.FIRST_COMPLETED)
     if isinstance(approval.result(), dict):
         reminder.cancel()
+
+
+@workflow
+async def by_identity():
+    if (await act("card")).get("error") is None:
+        compensate(undo, "card")
+
+
+@workflow
+async def group_by_identity():
+    seat, card = await asyncio.gather(act("seat", 2), act("card", 1))
+    if card.get("error") is not None:
+        raise FailRun
+    compensate(undo, seat["id"])
+
+
+@workflow
+async def reports_its_lookups():
+    await booked("seat")
+    _, card = await asyncio.gather(act("price"), act("card", 1))
+    logging.getLogger("shop").error("checked %s", card["id"])
+    await publish("card", card)
+    if card["status"] != "ok":
+        raise FailRun
+    await act("mail")
+
+
+@workflow
+async def gives_up(what):
+    with contextlib.suppress(TimeoutError):
+        return await act(what)
+    raise FailRun
+
+
+@workflow
+async def through_a_refusal():
+    await gives_up("card")
+    compensate(undo, "card")
+
+
+async def checked(what):
+    if isinstance(await act(what), dict):
+        compensate(undo, what)
+
+
+@workflow
+async def through_helpers():
+    async def pay():
+        await checked("card")
+
+    await pay()
 
 
 @workflow
@@ -373,6 +436,11 @@ CASES = [
     (passes_it_on, {"card": NO_ANSWER}, None, ["seat", "undo seat"]),
     (through_a_saga, {"card": NO_ANSWER}, "child 'mixed' may have acted", ["lock", "undo lock"]),
     (race_by_class, {}, None, ["seat", "mail", "undo seat"]),
+    (by_identity, {"card": NO_ANSWER}, "may have acted", []),
+    (group_by_identity, {"card": Declined()}, "has completed beside a task", ["seat"]),
+    (reports_its_lookups, {"card": Declined()}, None, ["seat", "price", "undo seat"]),
+    (through_a_refusal, {"card": NO_ANSWER}, "child 'gives_up' may have acted", []),
+    (through_helpers, {"card": NO_ANSWER}, "may have acted", []),
     (in_finally, {"card": NO_ANSWER}, None, ["undo card"]),
     (after_gather, {"card": Declined()}, "has completed beside a task", ["seat"]),
     (after_gather, {"card": Declined(), "seat": Declined()}, None, []),
@@ -396,7 +464,7 @@ def test_a_run_pauses_exactly_if_its_rollback_would_leave_work_behind(flow, fail
     @simulated
     async def check(cluster, kv, runs):
         errors.update(failing)
-        async with Worker(kv, [flow, saga, relay, plain, tolerant, mixed]):
+        async with Worker(kv, [flow, saga, relay, plain, tolerant, mixed, gives_up]):
             await runs.start(flow, id="r")
             await asyncio.sleep(20)
             run = await runs.describe("r")
@@ -520,6 +588,32 @@ async def test_a_retry_does_not_go_back_to_a_step_whose_error_the_code_has_passe
         await runs.retry("r")
         await runs.result("r")
     assert done == ["seat", "card"]
+
+
+@simulated
+async def test_a_run_whose_tasks_have_a_bug_is_rolled_back_by_its_cancellation(cluster, kv, runs):
+    async def faulty(what):
+        return (await act(what))["misspelt"]
+
+    @workflow
+    async def flow():
+        await booked("seat")
+        await asyncio.gather(faulty("price"), faulty("stock"))
+
+    async with Worker(kv, [flow]):
+        await reach(cluster, runs, await runs.start(flow, id="r"), "paused")
+        await runs.cancel("r")
+        await reach(cluster, runs, "r", "cancelled")
+    assert done[-1] == "undo seat"
+
+
+@simulated
+async def test_a_fork_needs_force_for_a_step_in_doubt_that_the_rollback_has_left(cluster, kv, runs):
+    errors["mail"] = NO_ANSWER
+    async with Worker(kv, [in_turn]):
+        await reach(cluster, runs, await runs.start(in_turn, id="r"), "failed")
+        with pytest.raises(RunConflict, match="may have acted"):
+            await runs.fork("r", from_step=1)
 
 
 @pytest.mark.parametrize("paying", [booked, saga], ids=["step", "child"])

@@ -19,7 +19,7 @@ import sys
 from bisect import bisect_left
 from collections import defaultdict
 from collections.abc import Awaitable, Callable, Iterable, Mapping
-from types import ModuleType
+from types import CodeType, FunctionType, ModuleType
 from typing import Any
 
 from msgspec.structs import replace
@@ -42,8 +42,8 @@ def noted(run: Run, replay: Replay, entries: Mapping[str, Entry], outcome: Outco
         orders += (one.order for one in entries.values() if one.had_compensations)
         return replace(run, undoable_before=max(orders, default=-1) + 1, in_doubt=False)
     origin = entries.get(outcome.error.position) if outcome.error else None
-    last = (one for one in entries.values() if (one.order >= origin.order if origin else one.status == "cancelled"))
-    doubtful = [one for one in last if one.in_doubt and one.status != "completed"]
+    doubtful = [one for one in entries.values() if one.in_doubt and one.status != "completed"]
+    doubtful = [one for one in doubtful if _is_last(one, origin, entries.values())]
     return replace(run, in_doubt=bool(doubtful) and not all(map(_Coverage(replay, entries.values()).follows, doubtful)))
 
 
@@ -56,14 +56,14 @@ def find(replay: Replay, entries: Mapping[str, Entry], workflow: Workflow[..., A
     uncovered = [one for one in work if not covers.follows(one)]
     if child := next((one for one in uncovered if one.had_compensations), None):
         return _failure(cause, child, "has completed, and dropped its compensations", "after the call", origin)
-    code = getattr(inspect.unwrap(workflow.function), "__code__", None)
-    is_saga = bool(replay.compensations.registered) or "compensate" in getattr(code, "co_names", ())
-    if not (uncovered and (is_saga or _is_compensate_imported())):
+    if not uncovered:
+        return None
+    is_saga = bool(replay.compensations.registered) or _names_compensate(workflow.function)
+    if not (is_saga or _is_compensate_imported()):
         return None
     suppose = functools.partial(_suppose, replay, entries, functools.partial(workflow.execute, data))
     for step in [one for one in uncovered if one.in_doubt and one.status != "completed"][-DOUBTS_MAX:]:
-        # Otherwise the code has caught the error and gone on, and a retry must not go back to the step.
-        is_last = step is origin or not any(one.after >= step.order and one.status == "completed" for one in work)
+        is_last = _is_last(step, origin, work)
         suspects = {step.position} if is_saga and is_last else set()
         if step.position in suppose(step.after, step, suspects):
             ends = filter(None, (origin, _end_of(step, entries) if is_last else None))
@@ -79,6 +79,13 @@ def find(replay: Replay, entries: Mapping[str, Entry], workflow: Workflow[..., A
     return None
 
 
+def _is_last(step: Entry, origin: Entry | None, entries: Iterable[Entry]) -> bool:
+    """Whether a step is part of the run's end. Otherwise the code has caught its error, and done more work."""
+    if origin is not None:
+        return origin.after < step.order
+    return not any(one.kind in _WORK and one.after >= step.order and one.status == "completed" for one in entries)
+
+
 def _suppose(
     replay: Replay,
     entries: Mapping[str, Entry],
@@ -89,21 +96,26 @@ def _suppose(
 ) -> set[str]:
     """The positions of the calls that a compensation follows, for either answer of the stand-ins.
 
-    If it is unclear what the code would do, one is taken to follow each of the `suspects`.
+    If it is unclear what the code would do, one is taken to follow each of the `suspects`. A lost answer is rare, so
+    any look at the `chosen` step's result makes it unclear. A group often fails for a plain reason, so there it does
+    only if neither answer can be trusted to lead on.
     """
-    found = set()
+    found, unawaited, refusals, unclear = set(), set(), 0, False
     for answer in (True, False):
         supposed = Supposition(replay, entries, start, answer=answer)  # type: ignore[abstract]  # a loop without I/O
         with logs.silenced():
             try:
                 supposed.play(body, chosen)
-                covers, unawaited = _Coverage(supposed, supposed.seen), supposed.unawaited or set()
-                positions = {one.position for one in supposed.seen if covers.follows(one)}
-                positions |= suspects if supposed.is_unclear else set()
+                covers = _Coverage(supposed, supposed.seen)
+                found |= {one.position for one in supposed.seen if covers.follows(one)}
+                unawaited |= supposed.unawaited or set()
+                refusals += supposed.has_refused
+                unclear |= supposed.has_looked if chosen else supposed.is_unclear
             finally:
                 supposed.discard()
-        found |= {one for one in positions if chosen or unawaited.isdisjoint(_branches_around(one))}
-    return found
+    if unclear or refusals == 2:
+        found |= suspects
+    return {one for one in found if chosen or unawaited.isdisjoint(_branches_around(one))}
 
 
 def _failure(cause: Failure | None, entry: Entry, state: str, place: str, again: Entry | None) -> Failure:
@@ -123,6 +135,22 @@ def _end_of(step: Entry, entries: Mapping[str, Entry]) -> Entry | None:
         return step
     timers = (one for one in entries.values() if one.kind == "sleep" and step.after < one.order < step.order)
     return max(timers, key=lambda one: one.order, default=None)
+
+
+def _names_compensate(function: Any) -> bool:
+    """Whether a function does, or one that it defines, or one of its module's that it names, at any depth."""
+    function = inspect.unwrap(getattr(function, "__func__", function))
+    todo = [(function.__code__, function.__globals__)] if type(function) is FunctionType else []
+    seen = set()
+    for code, names in todo:
+        if "compensate" in code.co_names:
+            return True
+        if code not in seen:
+            seen.add(code)
+            todo += ((one, names) for one in code.co_consts if type(one) is CodeType)
+            named = (one for one in map(names.get, code.co_names) if type(one) is FunctionType)
+            todo += ((one.__code__, one.__globals__) for one in named if not str(one.__module__).startswith("kvstore."))
+    return False
 
 
 def _is_compensate_imported() -> bool:

@@ -15,7 +15,7 @@ from kvstore.runs.records import Entry
 from kvstore.runs.rules import DECISIONS
 from kvstore.workflows.engine.rehearsal import Rehearsal
 from kvstore.workflows.engine.replay import Replay
-from kvstore.workflows.errors import WorkflowError
+from kvstore.workflows.errors import WorkflowError, is_deliberate
 from kvstore.workflows.values import payload
 
 ROUNDS_MAX = 5  # of cancellations, for tasks that are nested or clean up
@@ -27,7 +27,7 @@ _SUPPOSED = b"supposed"  # the value of an entry that the run does not have
 class Supposition(Rehearsal):
     """Follows the journal up to the order `start`. From there on, a task that fails returns a stand-in instead.
 
-    Invariant: the library neither copies nor checks the arguments of calls, so only the code looks at a stand-in.
+    Invariant: the library neither copies, checks nor encodes values here, so only the code looks at a stand-in.
     """
 
     supposes = True
@@ -38,12 +38,18 @@ class Supposition(Rehearsal):
         self.watch = replay.watch
         self.seen = [one for one in known.values() if one.order]
         self.is_unclear = False  # the code has asked for a stand-in's class, or could not go on with one
+        self.has_refused = False  # it has raised FailRun since it got one
         self.unawaited: set[str] | None = None  # the branches that had not ended when the main task went on
         self._real_branches = replay.branches_created()
         self._later = sorted((one for one in entries.values() if one.order > start), key=lambda one: one.order)
         self._stand_in = _StandIn(answer, self._note_unclear)
         self._has_diverged = False
         self._has_stood_in = False
+
+    @property
+    def has_looked(self) -> bool:
+        """Whether the code has done more with a stand-in than pass it on."""
+        return self.is_unclear or self._stand_in._uses > 0
 
     def play(self, body: Callable[[], Awaitable[bytes]], chosen: Entry | None) -> None:
         """The `chosen` step or child succeeds too."""
@@ -90,10 +96,6 @@ class Supposition(Rehearsal):
         self.is_unclear = True
         self._note_main_task()
 
-    def _note_raised(self, error: Exception) -> None:
-        if self._has_stood_in and self.causes.bugs_in(error):
-            self._note_unclear()
-
     def _stand(self) -> Any:
         self._has_stood_in = True
         return self._stand_in
@@ -110,15 +112,19 @@ class Supposition(Rehearsal):
         except (Exception, asyncio.CancelledError) as error:
             if not self._has_diverged:
                 raise
-            if isinstance(error, Exception):
-                self._note_raised(error)
+            if isinstance(error, Exception) and self.has_looked and self.causes.bugs_in(error):
+                self._note_unclear()
             return self._stand()
 
     async def _watching(self, body: Callable[[], Awaitable[bytes]]) -> bytes:
         try:
             return await body()
         except Exception as error:
-            self._note_raised(error)
+            if self._has_stood_in and self.causes.bugs_in(error):
+                self._note_unclear()
+            elif self._has_stood_in and is_deliberate(error):
+                self.has_refused = True
+                self._note_main_task()
             raise
 
     def note_dropped(self, call: str, *, certain: bool = False) -> None:
