@@ -6,6 +6,7 @@ Invariant: messages quote ids, names and error texts, so that no formatter lets 
 
 import asyncio
 import logging
+import threading
 from collections.abc import Iterator, MutableMapping, Sequence
 from contextlib import ExitStack, contextmanager
 from typing import Any
@@ -14,6 +15,7 @@ from kvstore.runs.records import Entry, Failure, Message, Run
 
 log = logging.getLogger("kvstore.workflows.worker")
 _application = logging.getLogger("kvstore.workflows.run")
+_silencing = threading.Lock()  # workers on two threads would restore each other's record factory
 
 
 def is_replaying() -> bool:
@@ -29,10 +31,10 @@ def silenced() -> Iterator[None]:
         return not is_replaying()
 
     def without_arguments(*parts: Any, **named: Any) -> logging.LogRecord:  # a record looks at its first argument
-        return factory(*parts[:5], () if is_replaying() else parts[5], *parts[6:], **named)
+        return factory(*((*parts[:5], (), *parts[6:]) if is_replaying() else parts), **named)
 
-    factory = logging.getLogRecordFactory()
-    with ExitStack() as undo:
+    with _silencing, ExitStack() as undo:
+        factory = logging.getLogRecordFactory()
         logging.setLogRecordFactory(without_arguments)
         undo.callback(logging.setLogRecordFactory, factory)
         loggers = [logging.root, *logging.root.manager.loggerDict.values()]

@@ -43,7 +43,8 @@ def noted(run: Run, replay: Replay, entries: Mapping[str, Entry], outcome: Outco
         return replace(run, undoable_before=max(orders, default=-1) + 1, in_doubt=False)
     origin = entries.get(outcome.error.position) if outcome.error else None
     doubtful = [one for one in entries.values() if one.in_doubt and one.status != "completed"]
-    doubtful = [one for one in doubtful if _is_last(one, origin, entries.values())]
+    latest = sorted(doubtful, key=lambda one: one.order)[-DOUBTS_MAX:]
+    doubtful = [one for one in latest if _is_last(one, origin, entries.values())]
     return replace(run, in_doubt=bool(doubtful) and not all(map(_Coverage(replay, entries.values()).follows, doubtful)))
 
 
