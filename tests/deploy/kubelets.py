@@ -143,7 +143,9 @@ class Kubernetes(contextlib.ExitStack):
             mount -t tmpfs tmpfs /run
             mount --make-rshared /
             containerd --config {home}/containerd.toml &>{home}/containerd.log &
-            ctr --connect-timeout 60s --namespace k8s.io images import {images}
+            # ctr waits for a socket that is missing, but not for one that does not listen yet.
+            timeout 60 sh -c 'until ctr version >/dev/null; do sleep 0.2; done'
+            ctr --namespace k8s.io images import {images}
             kube-proxy --kubeconfig=config --cluster-cidr=10.79.0.0/16 --conntrack-max-per-core=0 &>{home}/proxy.log &
             kubelet --kubeconfig=config --config={home}/kubelet.json --node-ip={address} --node-labels={ZONE}={name}
         """)
