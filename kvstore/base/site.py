@@ -136,9 +136,12 @@ class Site(msgspec.Struct, frozen=True, omit_defaults=True):
     role: Role = "active"
     epoch: int = 0  # see `is_passive`
     locks: int = 0  # the number of LOCK_KEYSPACE, which is open in every role
+    archive: str = ""  # the id of the archive that it shares with another site, which makes it paired
 
     def as_role(self, role: Role) -> Site:
-        return Site(role, self.epoch + ((role in PASSIVE) != is_passive(self.epoch)), self.locks)
+        return msgspec.structs.replace(
+            self, role=role, epoch=self.epoch + ((role in PASSIVE) != is_passive(self.epoch))
+        )
 
 
 FOUNDED_AS_STANDBY = Site("standby")

@@ -16,7 +16,7 @@ from pathlib import Path
 
 import msgspec
 
-from kvstore.base.site import FOUNDED_AS_STANDBY
+from kvstore.base.site import FOUNDED_AS_STANDBY, refusal
 from kvstore.meta.policy import Policy
 from kvstore.storage.held_path import require_in_place
 from kvstore.storage.small_files import read_file, replace_file
@@ -50,6 +50,11 @@ class PolicyCache:
             self._save(policy)
         for listener in self.listeners:
             listener()
+
+    def require_serving(self) -> None:
+        """Raises NotActive."""
+        if self.current is not None and self.current.site.role != "active":
+            raise refusal(self.current.site)
 
     async def save(self) -> None:
         """Return once the current policy is on disk, or has failed to get there."""

@@ -23,7 +23,6 @@ from kvstore.base.errors import (
 )
 from kvstore.base.limits import SMALL_FRAME_OPERATIONS
 from kvstore.base.rate_limit import TokenBucket
-from kvstore.base.site import refusal
 from kvstore.meta.policy import Policy, Tenant
 from kvstore.meta.policy_cache import PolicyCache
 from kvstore.operations import Txn, traits
@@ -133,8 +132,8 @@ class Tenants:
         """Charge the operations to the keyspace, or raise KVError."""
         tenant = None
         if (policy := self._policy.current) is not None:
-            if policy.site.role != "active" and keyspace != policy.site.locks:
-                raise refusal(policy.site)
+            if (policy.site.role != "active" or policy.site.archive) and keyspace != policy.site.locks:
+                self._policy.require_serving()
             tenant = policy.tenants.get(keyspace)
         if tenant is not None and tenant.deleted:
             for buckets in (self._limits, self.buckets, self._renewals, self._extensions, self._cuts):
@@ -166,8 +165,8 @@ class Tenants:
     def active(self, keyspace: int) -> Tenant:
         """The keyspace's settings. Raises KVError if it is deleted or suspended, or if the cluster is not active."""
         policy = self._policy.current or Policy()
-        if policy.site.role != "active" and keyspace != policy.site.locks:
-            raise refusal(policy.site)
+        if (policy.site.role != "active" or policy.site.archive) and keyspace != policy.site.locks:
+            self._policy.require_serving()
         tenant = policy.tenants.get(keyspace, Tenant())
         if tenant.deleted:
             raise NotFound("the keyspace was deleted")
