@@ -21,7 +21,8 @@ from benchmarks.processes import KVCTL, kvctl, output_of
 from benchmarks.report import MISSING, Table, middle, ratio
 from benchmarks.run import Run
 from kvstore.archive.catalog import Archive
-from kvstore.archive.follower import Follower, Options
+from kvstore.archive.follower import Follower
+from kvstore.archive.setup import Options, Setup
 from kvstore.backup.store import DirectoryStore
 from kvstore.base.clock import SystemClock
 from kvstore.cli.transfer.bulk import put_all
@@ -180,7 +181,7 @@ async def _archived(run: Run, keys: int, value_bytes: int) -> AsyncIterator[_Arc
     ):
         await clusters.fill(cluster, keys, lambda _: _value(value_bytes))
         follower = Follower(
-            source, DirectoryStore(folder), options, clock=SystemClock(), rng=random.Random(), blocking=in_daemon_thread
+            Setup(source, DirectoryStore(folder), options, SystemClock(), random.Random(), in_daemon_thread)
         )
         await follower.start()
         await follower.step()

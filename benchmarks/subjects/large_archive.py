@@ -17,7 +17,7 @@ from benchmarks.run import ROOT, Run
 from benchmarks.subjects.integrity import RELEASE, RELEASE_COMMIT
 from benchmarks.synthetic_archive import Cost, Shape, write_checksums
 from kvstore.archive.cuts import PIECE
-from kvstore.archive.follower import Options
+from kvstore.archive.setup import Options
 from kvstore.archive.upkeep import REBASE_PIECES
 
 WIDTH = 50  # shards in all

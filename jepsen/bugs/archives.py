@@ -73,7 +73,7 @@ BUGS = (
         seen="kvstore 0.4.0",
         patches=(
             Edit("kvstore.archive.ownership:is_related", "return not", "return True or not"),
-            Constant("kvstore.archive.location:SILENCE_MS_MAX", 0),  # the wait alone protects a running follower
+            Edit("kvstore.archive.ownership:_doubt", "not descent.is_promoted and", "False and"),
         ),
         world=_with_only("intrude"),
     ),
@@ -83,7 +83,7 @@ BUGS = (
         seen="kvstore 0.4.0",
         patches=(
             Edit(
-                "kvstore.archive.follower:Follower._run", "tasks.spawn(self._keep_checking(LIST_INTERVALS, None))", ""
+                "kvstore.archive.follower:Follower._run", "tasks.spawn(loops.keep_checking(LIST_INTERVALS, None))", ""
             ),
         ),
         world=_with_only("damage"),

@@ -19,10 +19,13 @@ from kvstore.archive.catalog import NotRestorable
 from kvstore.archive.claim import STEP_BACK_MS_MAX, Superseded
 from kvstore.archive.cluster import Survey
 from kvstore.archive.cuts import HISTORIES
-from kvstore.archive.follower import Follower, Options
+from kvstore.archive.follower import Follower
+from kvstore.archive.guest import Guest
 from kvstore.archive.histories import adopted_id, history_at
 from kvstore.archive.ownership import ForeignArchive, Refused
+from kvstore.archive.setup import Options, Setup
 from kvstore.archive.view import ArchiveView
+from kvstore.archive.writer import Writer
 from kvstore.backup.fetch import PieceRequest
 from kvstore.backup.frames import BackupDamaged, Frame
 from kvstore.backup.store import StoreError
@@ -174,10 +177,10 @@ class _Process:
     async def _work(self) -> None:
         raise NotImplementedError
 
-    def _follower(self, cluster: OtherCluster | _ObservedCluster, options: Options) -> Follower:
+    def _setup(self, cluster: OtherCluster | _ObservedCluster, options: Options) -> Setup:
         bucket = FailingBucket(self._reader.store, self._bucket_fails, self._on_change)
         rng = random.Random(self._owner.rng.random())
-        return Follower(cluster, bucket, options, clock=self, rng=rng, blocking=self._blocking)
+        return Setup(cluster, bucket, options, self, rng, self._blocking)
 
     def _on_change(self, name: str) -> None:
         if name in self._reader.store.files:
@@ -195,13 +198,13 @@ class _Process:
         await asyncio.sleep(stall + self._owner.rng.uniform(0, BUCKET_SECONDS_MAX))
         return call()
 
-    async def _on_request(self, follower: Follower, work: Awaitable[object], marker: str, known_damage: int) -> None:
+    async def _on_request(self, writer: Writer, work: Awaitable[object], marker: str, known_damage: int) -> None:
         """The request may fail. If not, it vouches for the newest cut, despite the first `known_damage` files."""
         sent = self._owner.clock()
         with suppress(KVError, StoreError, BackupDamaged, TimeoutError):
             await work
             excused = len(self._reader.damaged) > known_damage
-            self._reader.on_request_done(marker, sent, follower.caught_up_ms, excused=excused)
+            self._reader.on_request_done(marker, sent, writer.caught_up_ms, excused=excused)
 
     def wall_ms(self) -> int:
         return 1_700_000_000_000 + self.boot_ms() + self.offset_ms
@@ -224,7 +227,7 @@ class _Following(_Process):
         owner = self._owner
         try:
             async with owner.new_rest() as rest, _ObservedCluster(rest, self._reader, self) as cluster:
-                await self._follow(self._follower(cluster, owner.options))
+                await self._follow(Follower(self._setup(cluster, owner.options)))
         except Superseded:
             if not owner.has_rivals:
                 raise
@@ -261,10 +264,10 @@ class _Guest(_Process):
 
     async def _work(self) -> None:
         async with self._owner.new_rest() as rest, _ObservedCluster(rest, self._reader, self) as cluster:
-            follower = self._follower(cluster, Options())
-            work = follower.cut(base=self._owner.rng.random() < 0.25)
+            guest = Guest(self._setup(cluster, Options()))
+            work = guest.cut(base=self._owner.rng.random() < 0.25)
             try:
-                await self._on_request(follower, work, self._marker, len(self._reader.damaged))
+                await self._on_request(guest, work, self._marker, len(self._reader.damaged))
             except Refused as error:  # it vouches for no time if the clock went far back meanwhile
                 if type(error) is not Refused or self._reader.jumped_ms < STEP_BACK_MS_MAX:
                     raise
@@ -285,11 +288,11 @@ class _Intruder(_Process):
 
     async def _work(self) -> None:
         options = Options(interval=self._owner.options.interval, retain=0.001, adopt=self._adopts)
-        follower = self._follower(self._cluster, options)
+        follower = Follower(self._setup(self._cluster, options))
         try:
             await follower.start()
             await follower.catch_up()
-            await follower.maintain()
+            await follower.history.maintain()
             self._require_own_keys()
             self._owner.counts["adopted"] += 1
         except StoreError:

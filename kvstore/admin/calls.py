@@ -340,6 +340,8 @@ def set_restoring(*, name: str, restoring: bool) -> None: ...
 def site() -> documents.Standby: ...
 @operation(3 * META_SECONDS_MAX)
 def change_site(*, change: SiteChange) -> documents.SiteChanged: ...
+@operation(META_SECONDS_MAX)
+def open_site(*, ticket: str) -> None: ...
 
 
 # -- the store's time ------------------------------------------------------------------------------------------------
@@ -363,11 +365,12 @@ def correct_time(*, after: int, stamp: int, offset_ms: int, lead_ms: int) -> Non
 
 
 class NewerPolicy(Struct, omit_defaults=True):
-    """Empty if the caller's version is current."""
+    """The first three are empty if the caller's version is current."""
 
     cluster: str | None = None
     policy: str | None = None  # base64 of msgpack
     cluster_version: str = ""  # as the meta leader knows it
+    ticket: str = ""  # only if the site is paired, and the leader is closed; see meta/site_door.py
 
 
 class Required(Struct):

@@ -1,7 +1,7 @@
 """Continuous backup: an archive holds a base of each keyspace, and the changes between consecutive cuts.
 
 Read first: docs/archive.md, then cuts (the files), catalog and audit (reading), ownership (who may write),
-follower and claim (writing), merge and retention.
+opening, history, and then follower and guest (writing), merge and retention.
 
 Invariant: a manifest is created only if absent, after its pieces, and is never changed.
 Invariant: this package reaches the cluster only through `cluster.Cluster`, so the follower runs in simulation.

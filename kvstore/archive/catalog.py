@@ -177,6 +177,15 @@ class Archive:
         """The newest intact manifest of each keyspace."""
         return [head for series in self.series_ids() if (head := self.newest(self.series(series)))]
 
+    def last_cuts(self) -> Iterator[Cut]:
+        """The newest intact base or increment of each series."""
+        for series in map(self.series, self.series_ids()):
+            cut = self.newest(series)
+            if cut is not None and cut.kind == "end":
+                cut = self.first_intact(series.id, range(cut.number - 1, series.floor - 1, -1))[0]
+            if cut is not None and cut.snapshot:
+                yield cut
+
     def latest_ms(self) -> int:
         """The last time at which a follower wrote."""
         documents = self.intact_cluster(), self.idle_record(), *self.heads()

@@ -31,7 +31,7 @@ logger = logging.getLogger(__name__)
 EARLIER_MAX = 64
 STEP_BACK_MS_MAX = 300_000  # after a smaller step of the clock, the times of cuts stand still until it has caught up
 HISTORIES_MAX = 16  # a clock that keeps jumping starts no more
-GONE = "the archive is gone: mount its volume again, or restart the follower to begin a new archive"
+GONE = "the archive is gone: mount its volume again, or see kvctl archive forget"
 
 
 class Superseded(Exception):
@@ -102,11 +102,11 @@ class Claim:
         released = {head.keyspace.series: (head.number, head.checksum) for head in heads}
         return self._amend(self._archive.latest_ms() + 1, released=released)
 
-    def take_over(self, cluster: str, now_ms: int) -> int:
-        """Mark a promotion. Returns the mark's time, which follows those of earlier marks. Raises AlreadyExists."""
+    def take_over(self, cluster: str, now_ms: int, *, after_ms: int = 0) -> int:
+        """Mark a promotion. Returns its time, which follows `after_ms` and earlier marks. Raises AlreadyExists."""
         assert self.manifest is not None
         time_ms = max(now_ms, self._archive.latest_ms() + 1)
-        marked_ms = max([time_ms, *(at_ms + 1 for at_ms in self.manifest.replaced.values())])
+        marked_ms = max([time_ms, after_ms + 1, *(at_ms + 1 for at_ms in self.manifest.replaced.values())])
         marked = {**self.manifest.replaced, self.manifest.cluster: marked_ms}
         others = [(one, at_ms) for one, at_ms in marked.items() if family_of(one) != family_of(cluster)]
         self._amend(time_ms, cluster=cluster, replaced=dict(others[-EARLIER_MAX:]), released={})
@@ -116,7 +116,7 @@ class Claim:
         assert self.manifest is not None
         own = ("checksum", "archive", "time_ms", "number", "previous", "follower", "unseen_from_ms")
         fields = {name: value for name, value in asdict(self.manifest).items() if name not in own}
-        return self.append(time_ms, fields | {"format": cuts.NEWEST_FORMAT, **changes})
+        return self.append(time_ms, fields | {"format": cuts.SHARED_FORMAT, **changes})
 
     def _next_number(self) -> int:
         """Skips damaged manifests only. An intact one is a rival's, which the next write must collide with."""
@@ -148,6 +148,12 @@ class Claim:
             raise Superseded("another follower has taken over the archive")
         self.manifest = newest
         return newest
+
+    def require_if_changed(self) -> None:
+        """Like `require`, for one listing unless another process has added a manifest."""
+        assert self.manifest is not None
+        if self._archive.store.list(f"cuts/{CLUSTER}/", cuts.cut_name(CLUSTER, self.manifest.number + 1)):
+            self.require()
 
     def _is_later(self, follower: str) -> bool:
         """Release 0.4's ids have no time.

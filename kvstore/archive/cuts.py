@@ -6,6 +6,7 @@
     pruned/SERIES/NUMBER             empty: whatever has a lower number no longer belongs to the archive
     idle/TIME.json                   an IdleRecord
     wanted/SERIES/NUMBER             empty: asks the follower for a base with at least that number
+    standbys/CLUSTER-RANDOM          a standby's greeting; see `greetings`
     histories/ID/                    a separate archive with the same layout
 
 Invariant: decoding returns a document whose bytes match its checksum, or raises BackupDamaged.
@@ -30,7 +31,10 @@ from kvstore.base.shards import keyspace_range
 
 FORMAT = 1
 LINEAGE_FORMAT = 2  # adds `unseen_from_ms`, and to a ClusterManifest `earlier`, `keyspaces`, `pause` and `successor`
-NEWEST_FORMAT = 4  # of new manifests. 3 added max_txn_ops and max_request_bytes, and 4 `replaced` and `released`
+SHARED_FORMAT = 4  # 3 added max_txn_ops and max_request_bytes, and 4 `replaced` and `released`
+"""Of new documents that need no later one. A follower that cannot read a ClusterManifest would not fence its site."""
+NEWEST_FORMAT = 5  # adds a keyspace's `period`, and `standbys` to an IdleRecord
+GREETINGS = "standbys/"
 HISTORIES = "histories/"
 CLUSTER = "cluster"  # the series of credentials, limits and settings
 DOCUMENT_BYTES_MAX = 64 * MIB
@@ -43,6 +47,7 @@ PIECE = re.compile(
     r"pieces/(?P<series>[0-9a-f]{16})/(?P<number>[0-9]{12})-(?P<attempt>m?[0-9a-f]{16,32})-[0-9]{1,9}\.kvb"
 )
 IDLE = re.compile(r"idle/[0-9]{15}-[0-9a-f]+\.json")
+GREETING = re.compile(r"standbys/[0-9a-f]{16}-[0-9a-f]{16}")
 _HEAD = re.compile(rb'\{"checksum":"([0-9a-f]{64})",')
 
 Milliseconds = Annotated[int, msgspec.Meta(ge=0, le=253_402_214_400_000)]  # as a Unix time, within the year 9999
@@ -59,7 +64,7 @@ class _Strict(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True, for
 
 
 class KeyspaceInfo(_Strict, frozen=True, kw_only=True):
-    """One incarnation of a keyspace. Its limits are in the ClusterManifest."""
+    """One incarnation of a keyspace, in one active period of its cluster. Its limits are in the ClusterManifest."""
 
     cluster: str
     number: Annotated[int, msgspec.Meta(ge=1, lt=(1 << 32) - 1)]
@@ -67,9 +72,10 @@ class KeyspaceInfo(_Strict, frozen=True, kw_only=True):
     replication_factor: int  # in effect; the cluster's settings say whether it is an override
     settings: KeyspaceSettings = KeyspaceSettings()
     restoring: bool = False  # a restore into it had not finished; only from cluster version 0.5.0
+    period: Milliseconds = 0  # see `base.site.Site`
 
     @classmethod
-    def of(cls, cluster: str, row: documents.Keyspace) -> KeyspaceInfo:
+    def of(cls, cluster: str, row: documents.Keyspace, period: int = 0) -> KeyspaceInfo:
         return cls(
             cluster=cluster,
             number=row["number"],
@@ -77,11 +83,22 @@ class KeyspaceInfo(_Strict, frozen=True, kw_only=True):
             replication_factor=row["replication_factor"],
             settings=KeyspaceSettings.of(row),
             restoring=bool(row.get("restoring")),
+            period=period,
         )
 
     @property
+    def origin(self) -> bytes:
+        """Of its snapshot tokens."""
+        return origin_of(self.cluster, self.number)
+
+    @property
+    def active_period(self) -> tuple[str, int]:
+        return self.cluster, self.period
+
+    @property
     def series(self) -> str:
-        return origin_of(self.cluster, self.number).hex()
+        """Each period has its own. Otherwise a cut from before a switch would be the newest after the switch back."""
+        return (origin_of(f"{self.cluster}@{self.period}", self.number) if self.period else self.origin).hex()
 
 
 class Document(_Strict, frozen=True, kw_only=True):
@@ -106,6 +123,11 @@ class Cut(Document, frozen=True, kw_only=True):
     reason: str = ""  # why the series ended, or needed another base
     gap_from_ms: Milliseconds | None = None  # nothing is known of the keyspace between then and `time_ms`
     unseen_from_ms: Milliseconds | None = None  # set after an outage: when a follower last checked the keyspace
+
+    @property
+    def order(self) -> tuple[int, int]:
+        """Among the cuts of one keyspace name in a history. A replaced site may store some after its successor's."""
+        return self.keyspace.period, self.time_ms
 
     @property
     def records(self) -> int:
@@ -162,6 +184,7 @@ class IdleRecord(Document, frozen=True, kw_only=True):
     """
 
     unchanged: dict[str, tuple[Number, Milliseconds]]  # by series: a cut, and a time at which it was still current
+    standbys: tuple[str, ...] | None = None  # the greetings that the cluster answers; None if it could not look
 
 
 class _Version(msgspec.Struct):
@@ -174,7 +197,7 @@ def is_own(name: str) -> bool:
         series, number = found["series"], int(found["number"])
         kinds = (cut_name, floor_name) if series == CLUSTER else (cut_name, floor_name, base_name, request_name)
         return any(name == kind(series, number) for kind in kinds)
-    return bool(PIECE.fullmatch(name) or IDLE.fullmatch(name))
+    return bool(PIECE.fullmatch(name) or IDLE.fullmatch(name) or GREETING.fullmatch(name))
 
 
 def cut_name(series: str, number: int) -> str:

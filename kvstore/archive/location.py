@@ -4,7 +4,6 @@ import asyncio
 import logging
 from dataclasses import replace
 from functools import partial
-from typing import NamedTuple
 
 from kvstore.archive import cuts
 from kvstore.archive.catalog import Archive, NoArchive
@@ -22,16 +21,6 @@ logger = logging.getLogger(__name__)
 SILENCE_MS_MAX = 120_000  # without a write for this long, or for its usual lag, a follower is taken to have stopped
 
 
-class Silence(NamedTuple):
-    """A history's last write has had this time for so long, by the clock of whoever has watched it."""
-
-    written_ms: int
-    duration_ms: int
-
-
-_UNSEEN = Silence(0, 0)
-
-
 async def choose_history(
     cluster: Cluster, cluster_id: str, store: Store, blocking: Blocking, *, adopt: bool, guest: bool
 ) -> Choice:
@@ -46,24 +35,25 @@ async def choose_history(
             raise NotAnArchive(f"the location is not empty, and holds no archive: it has {others[0]!r}")
         return Choice(FIRST)
     if (own := own_history(histories, cluster_id)) is not None:  # this needs no meta leader
-        return Choice(own)
+        return _with_archives(Choice(own), histories)
     for name in (FIRST, adopted_id(cluster_id, histories)):  # these may be this cluster's own
         if name in unreadable:
             raise unreadable[name]
     claimant = Claimant(cluster_id, await cluster.descent(), adopt, guest)
-    archives = {name: Archive(history_at(store, name)) for name in histories}
     for name, history in histories.items():
         if is_related(history.newest, cluster_id, claimant.descent.ancestors):
-            archives[name].id = history.newest.archive
-            histories[name] = replace(history, written_ms=await blocking(archives[name].latest_ms))
-    while (choice := choose(histories, claimant)).takes_from:
-        history = histories[choice.history]
-        if not await is_followed(archives[choice.history], history.newest, blocking):
-            break
-        histories[choice.history] = replace(history, is_followed=True)
-    if choice.problem:
+            archive = Archive(history_at(store, name))
+            archive.id = history.newest.archive
+            histories[name] = replace(history, written_ms=await blocking(archive.latest_ms))
+    if (choice := choose(histories, claimant)).problem:
         logger.warning("%s, which starts the separate history %s", choice.problem, choice.history)
-    return choice
+        return choice
+    return _with_archives(choice, histories)
+
+
+def _with_archives(choice: Choice, histories: dict[str, History]) -> Choice:
+    found = [one.newest for name, one in histories.items() if name == choice.history or one.newest.successor]
+    return choice._replace(archives=frozenset(one.archive for one in found))
 
 
 def read_histories(store: Store) -> tuple[dict[str, History], dict[str, Exception]]:
@@ -81,16 +71,10 @@ def read_histories(store: Store) -> tuple[dict[str, History], dict[str, Exceptio
     return {name: found[name] for name in order}, unreadable
 
 
-async def is_followed(archive: Archive, newest: ClusterManifest, blocking: Blocking, seen: Silence = _UNSEEN) -> bool:
-    """Whether a follower is writing to the history. This waits for a write, for as long as `seen` leaves in doubt.
-
-    Invariant: one clock measures a silence. A write's own time is another site's, so it does not tell its age.
-    """
+async def is_followed(archive: Archive, newest: ClusterManifest, blocking: Blocking) -> bool:
+    """Whether a follower is writing to the history. This waits for a write, and says nothing of its cluster."""
     archive.id = newest.archive
-    before_ms = await blocking(archive.latest_ms)
-    silent_ms = max(0, seen.duration_ms) if before_ms == seen.written_ms else 0
-    if (wait_ms := min(SILENCE_MS_MAX, newest.usual_lag_ms) - silent_ms) <= 0:
-        return False
+    before_ms, wait_ms = await blocking(archive.latest_ms), min(SILENCE_MS_MAX, newest.usual_lag_ms)
     logger.info("waiting %.0f s to see whether cluster %s is still being archived", wait_ms / 1_000, newest.cluster)
     await asyncio.sleep(wait_ms / 1_000)
     return await blocking(archive.latest_ms) > before_ms

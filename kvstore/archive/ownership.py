@@ -1,7 +1,7 @@
 """Decides which history of a location a cluster may write to. Pure; `location` gathers the facts.
 
-A history has one owner. A descendant, by recovery or restore, takes it over only if the history shows no sign of the
-owner since that recovery or restore began. Otherwise the descendant may be a rehearsal.
+A history has one owner. A restored cluster takes it over only by a promotion, since it may be a rehearsal. A recovered
+one needs none, unless the history shows a sign of the owner since the recovery began.
 
 Invariant: nothing is written for a cluster that is not related to the history.
 Invariant: a history only moves forward. A former owner starts a separate one, so it is neither locked out nor hides the
@@ -40,8 +40,21 @@ class NotContinued(ForeignArchive):
     """A cut on request met the archive of a related cluster."""
 
 
-class OwnerSeen(ForeignArchive):
-    """The archive's cluster has outlived the beginning of this descendant."""
+class NotPromoted(ForeignArchive):
+    """The archive's cluster may still be serving, beside this descendant."""
+
+
+class Gone(Refused):
+    """The location has lost its archive, as a mount point does without its volume."""
+
+
+class Behind(Refused):
+    """The cluster lacks writes that its archive has."""
+
+    def __init__(self, reason: str, period: int, *, has_standby: bool = False) -> None:
+        super().__init__(f"the cluster is behind its archive, so it stores no cuts: {reason}")
+        self.period = period  # in which that was seen
+        self.has_standby = has_standby
 
 
 class Inactive(Refused):
@@ -68,7 +81,6 @@ class Claimant:
 class History:
     newest: ClusterManifest
     written_ms: int = 0  # the last sign of its owner; needed only if it is related to the claimant
-    is_followed: bool = False  # that time has been seen to advance
 
 
 class Choice(NamedTuple):
@@ -76,6 +88,7 @@ class Choice(NamedTuple):
     takes_from: str = ""  # the cluster that owns it until now
     problem: str = ""  # why a separate history begins
     marks: bool = False  # that cluster must refuse its clients
+    archives: frozenset[str] = frozenset()  # its id and those of the closed histories, unless it is a new one
 
 
 def is_related(newest: ClusterManifest, cluster: str, ancestors: Sequence[str]) -> bool:
@@ -83,14 +96,14 @@ def is_related(newest: ClusterManifest, cluster: str, ancestors: Sequence[str]) 
 
 
 def is_replaced(newest: ClusterManifest, cluster: str, descent: Descent) -> bool:
-    """A cluster's own promotion, restore or recovery outranks an earlier mark."""
+    """Only a cluster's own promotion outranks an earlier mark."""
     marks = newest.replaced.items()
-    return any(family_of(one) == family_of(cluster) and at_ms > descent.latest_ms for one, at_ms in marks)
+    return any(family_of(one) == family_of(cluster) and at_ms > descent.promoted_ms for one, at_ms in marks)
 
 
 def is_former_owner(newest: ClusterManifest, cluster: str, descent: Descent) -> bool:
     """One that has outranked its mark is a descendant again."""
-    return cluster in newest.earlier and newest.replaced.get(cluster, math.inf) > descent.latest_ms
+    return cluster in newest.earlier and newest.replaced.get(cluster, math.inf) > descent.promoted_ms
 
 
 def own_history(histories: Mapping[str, History], cluster: str) -> str | None:
@@ -115,9 +128,9 @@ def choose(histories: Mapping[str, History], claimant: Claimant) -> Choice:
         if is_former_owner(newest, cluster, claimant.descent):
             problem = f"cluster {newest.cluster} has taken over from cluster {cluster}"
             return Choice(adopted_id(cluster, histories), problem=problem)
-        if not (sign := _sign_of_owner(history, claimant.descent)):
+        if not (doubt := _doubt(history, claimant)):
             return Choice(name, takes_from=newest.cluster, marks=claimant.descent.is_promoted)
-        refusal = OwnerSeen(f"cluster {newest.cluster} {sign}, and this is cluster {cluster}")
+        refusal = NotPromoted(f"cluster {newest.cluster} {doubt}, and this is cluster {cluster}")
     if not claimant.adopt:
         raise refusal
     return Choice(adopted_id(cluster, histories), problem=str(refusal))
@@ -139,10 +152,11 @@ def is_after_copy(time_ms: int, newest: ClusterManifest, descent: Descent) -> bo
     return time_ms > max(began, default=time_ms)
 
 
-def _sign_of_owner(history: History, descent: Descent) -> str:
-    """Empty if there is none."""
-    if history.is_followed:
-        return "is still being archived there"
-    if is_after_copy(history.written_ms, history.newest, descent):
+def _doubt(history: History, claimant: Claimant) -> str:
+    """Why the descendant may not take the history over, or ""."""
+    descent = claimant.descent
+    if not descent.is_promoted and family_of(history.newest.cluster) != family_of(claimant.cluster):
+        return "may still be serving"
+    if not descent.owes_mark and is_after_copy(history.written_ms, history.newest, descent):
         return f"was still being archived there at {format_ms(history.written_ms)}, after this copy of it was begun"
     return ""

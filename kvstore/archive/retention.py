@@ -8,10 +8,12 @@ Invariant: a cluster's cuts last for its own retention, also after another has t
 Invariant: a clock that jumps forward expires nothing, because the retention does not count the pause that it leaves.
 """
 
+import math
 from collections import defaultdict
 from collections.abc import Iterator, Mapping
 from contextlib import suppress
 from dataclasses import dataclass, field
+from typing import NamedTuple
 
 from msgspec.structs import replace
 
@@ -60,6 +62,14 @@ class Pruned:
         if not self.dry_run:
             store.delete(name)
         self.files += 1
+
+
+class Rest(NamedTuple):
+    """A series that needs no pruning before the cutoff reaches `until_ms`, unless it gets a cut or a merged base."""
+
+    open_at: int  # its last number, or 0 if it has ended
+    until_ms: float
+    oldest_ms: int
 
 
 def rebase(archive: Archive, series_id: str, attempt_id: str) -> Cut | None:
@@ -124,25 +134,32 @@ def prune(
     *,
     dry_run: bool = False,
     swept: dict[str, int] | None = None,
+    resting: dict[str, Rest] | None = None,
 ) -> Pruned:
     """Delete the chains that no time from `cutoff_ms` on needs, and orphaned pieces. Raises NoArchive.
 
     `others` has the cutoffs of former owners, by cluster. Their cuts stay until both have passed.
     A caller that keeps `swept` spares later calls the search for orphans among the cuts that this one has searched.
+    One that keeps `resting`, and removes the series that change, spares them every request for an idle series.
     """
     pruned, swept = Pruned(dry_run=dry_run), {} if swept is None else swept
     oldest_ms = min(cutoff_ms, archive.cluster_at().time_ms)
     for series_id in archive.series_ids(unfinished=True):
+        if resting and (rest := resting.pop(series_id, None)) and cutoff_ms < rest.until_ms:
+            oldest_ms, resting[series_id] = min(oldest_ms, rest.oldest_ms), rest
+            continue
         try:
             series = archive.series(series_id)
             floor = _floor_for(archive, series, cutoff_ms, others or {})
             _raise_floor(archive, series, floor, pruned)
             _remove_orphans(archive, series, range(max(floor, swept.get(series_id, 0)), series.last + 1), pruned)
-            swept[series_id] = series.last
+            is_idle, swept[series_id] = swept.get(series_id) == series.last, series.last
             if floor <= series.last and (oldest := archive.first_intact(series_id, range(floor, series.last + 1))[0]):
                 oldest_ms = min(oldest_ms, oldest.time_ms)
                 if floor > series.floor:
                     pruned.kept_from[oldest.keyspace.name] = oldest.time_ms
+                elif is_idle and resting is not None:
+                    resting[series_id] = _rest_of(archive, series, oldest)
         except BackupDamaged as error:
             pruned.problems.append(str(error))
     if not pruned.problems:
@@ -150,6 +167,14 @@ def prune(
             _raise_floor(archive, archive.series(CLUSTER), archive.cluster_at(oldest_ms).number, pruned)
     pruned.orphans += 0 if dry_run else archive.store.clean()
     return pruned
+
+
+def _rest_of(archive: Archive, series: Series, oldest: Cut) -> Rest:
+    last = archive.cut(series.id, series.last)
+    times = [base.time_ms for base in archive.bases(series) if base.number > series.floor]
+    if last.kind == "end":
+        return Rest(0, min([last.time_ms, *times]), oldest.time_ms)
+    return Rest(last.number, min(times, default=math.inf), oldest.time_ms)
 
 
 def _floor_for(archive: Archive, series: Series, cutoff_ms: int, others: Mapping[str, int]) -> int:

@@ -3,6 +3,7 @@
 Invariant: the newest stored cut stays pinned until the next manifest is known to be stored, and also at exit.
 Invariant: once a manifest may have been stored, its pin and pieces are kept until the store has given an answer.
 Invariant: the pin of a killed attempt is released by the next one, or if it left no piece, has a short TTL.
+Invariant: no cut has a lower revision than the one before it.
 Invariant: a cut counts as stored only if the archive was there before and after, and all its pieces are.
 """
 
@@ -19,7 +20,9 @@ from kvstore.archive.audit import Audit, Loss, OnRead
 from kvstore.archive.catalog import Archive
 from kvstore.archive.cluster import Cluster
 from kvstore.archive.cuts import Cut, KeyspaceInfo, Pause
+from kvstore.archive.ownership import Behind
 from kvstore.archive.retention import DELETED, PAUSE_MS_MIN, Attempt, main_pause
+from kvstore.archive.rollback import lost_writes
 from kvstore.backup.encryption import KeyMismatch, WrongKey
 from kvstore.backup.fetch import Advance, Blocking, Fetcher, busiest_first, requests_for
 from kvstore.backup.frames import BackupDamaged
@@ -94,7 +97,7 @@ class _Draft:
 
 
 class SeriesWriter:
-    """`step` and `end` must not overlap. They raise KVError, StoreError, BackupDamaged, KeyMismatch or Overtaken."""
+    """`step` and `end` must not overlap. They raise TEMPORARY errors, Overtaken or Behind."""
 
     def __init__(self, shared: Shared, keyspace: KeyspaceInfo) -> None:
         self._shared = shared
@@ -275,7 +278,9 @@ class SeriesWriter:
         taken, time_ms = self._loop.time(), shared.label(after=self.known_ms())
         attempt = Attempt(keyspace.series, self._number, SnapshotToken.decode(snapshot).pin.hex())
         try:
-            new = SnapshotToken.decode(snapshot, bytes.fromhex(keyspace.series))  # the name may have been reused
+            new = SnapshotToken.decode(snapshot, keyspace.origin)  # the name may have been reused
+            if self.head and self.head.snapshot and (lost := lost_writes(snapshot, self.head)):
+                raise Behind(lost, keyspace.period)
             requests = list(requests_for(keyspace, new, SnapshotToken.decode(parent.snapshot) if parent else None))
             if parent is None:
                 logger.info("%s: reading a base", keyspace.name)
@@ -314,7 +319,7 @@ class SeriesWriter:
         gap_from_ms = None if fields["kind"] == "increment" else self._gap_from_ms()
         unseen = self._shared.unseen_from_ms(self.known_ms(), fields["time_ms"]) if gap_from_ms is None else None
         cut = Cut(
-            format=cuts.NEWEST_FORMAT,
+            format=cuts.NEWEST_FORMAT if self.keyspace.period else cuts.SHARED_FORMAT,
             archive=self._shared.archive.id,
             number=self._number,
             previous=self.head.checksum if self.head else "",

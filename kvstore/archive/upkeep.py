@@ -2,11 +2,13 @@
 
 import logging
 import random
+from collections.abc import Sequence
 from functools import partial
 
 from kvstore.archive import retention
 from kvstore.archive.audit import OnRead
 from kvstore.archive.claim import Claim
+from kvstore.archive.cuts import Cut
 from kvstore.archive.series_writer import SeriesWriter, Shared
 from kvstore.backup.encryption import KeyMismatch
 from kvstore.backup.frames import BackupDamaged
@@ -30,11 +32,15 @@ class Upkeep:
         self._cluster_id = cluster_id
         self._rng = rng
         self._swept: dict[str, int] = {}  # see `retention.prune`
+        self._resting: dict[str, retention.Rest] = {}  # likewise
+        self._judged: dict[str, str] = {}  # by series: the checksum of the last head that needed no merge
         self._retentions: dict[str, int] | None = None  # of the history's former owners
 
     async def rebase(self, writer: SeriesWriter, increments_max: int, on_read: OnRead) -> None:
         head, archive, name = writer.head, self._archive, writer.keyspace.name
         if head is None or head.kind != "increment" or writer.needs_base:
+            return
+        if self._judged.get(head.keyspace.series) == head.checksum:
             return
         series, added = head.keyspace.series, (writer.added_bytes, writer.added_pieces)
         try:
@@ -49,14 +55,23 @@ class Upkeep:
                 if merged := await self._blocking(partial(retention.rebase, archive, series, attempt)):
                     logger.info("%s: merged a base at cut %d: keys=%d", name, merged.number, merged.records)
                     self._swept[series] = min(self._swept.get(series, 0), merged.number)
+                    self._resting.pop(series, None)
                 writer.added_bytes = max(0, writer.added_bytes - added[0])
                 writer.added_pieces = max(0, writer.added_pieces - added[1])
+            else:
+                self._judged[series] = head.checksum
         except (BackupDamaged, KeyMismatch, ScratchFailed) as error:
             logger.error("%s: the stored chain cannot be merged, so the next cut is a base: %s", name, error)
             await writer.check(on_read)
             writer.wanted = head.number + 1
 
-    async def prune(self) -> None:
+    async def prune(self, heads: Sequence[Cut]) -> None:
+        """`heads` are those of all open series."""
+        numbers = {head.keyspace.series: head.number for head in heads}
+        self._judged = {series: checksum for series, checksum in self._judged.items() if series in numbers}
+        self._resting = {
+            series: rest for series, rest in self._resting.items() if numbers.get(series, 0) == rest.open_at
+        }
         newest = await self._blocking(self._claim.require)  # a later follower may retain more
         await self.prune_to(newest.retain_ms)
 
@@ -70,7 +85,8 @@ class Upkeep:
             self._retentions = await self._blocking(partial(retention.retentions, self._archive, self._cluster_id))
         cutoff_ms = self.cutoff_ms(retain_ms)
         others = {cluster: self.cutoff_ms(own_ms) for cluster, own_ms in self._retentions.items()}
-        pruned = await self._blocking(partial(retention.prune, self._archive, cutoff_ms, others, swept=self._swept))
+        prune = partial(retention.prune, self._archive, cutoff_ms, others, swept=self._swept, resting=self._resting)
+        pruned = await self._blocking(prune)
         if pruned.files:
             logger.info("pruned: cuts=%d files=%d", pruned.cuts, pruned.files)
         if pruned.problems:

@@ -153,7 +153,7 @@ class Verification:
                     with self._checking(name):
                         if self._contents(name, 0):
                             raise BackupDamaged(f"{name} is not empty")
-            elif not self._report.ignores_strays:
+            elif not (self._report.ignores_strays or cuts.GREETING.fullmatch(name)):
                 self._complain(f"{name!r} is not part of an archive")
         if (reached := self._last.pop(CLUSTER, 0)) > self._archive.series(CLUSTER).last:
             self._complain(f"{cuts.cut_name(CLUSTER, reached)} is missing")

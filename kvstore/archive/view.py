@@ -3,7 +3,7 @@
 Invariant: a damaged series hides no other, but `damage_at` lists it, and the caller decides whether it matters.
 """
 
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from dataclasses import replace
@@ -220,15 +220,6 @@ class ArchiveView(Archive):
             seen = revision_of(cut), cut.time_ms
             found[cut.keyspace.name] = max(seen, found.get(cut.keyspace.name, seen))
         return found
-
-    def last_cuts(self) -> Iterator[Cut]:
-        """The newest intact base or increment of each series."""
-        for series in map(self.series, self.series_ids()):
-            cut = self.newest(series)
-            if cut is not None and cut.kind == "end":
-                cut = self.first_intact(series.id, range(cut.number - 1, series.floor - 1, -1))[0]
-            if cut is not None and cut.snapshot:
-                yield cut
 
     def damage_at(self, time_ms: int | None) -> list[str]:
         """The problems that may hide a keyspace at that time. None means now."""

@@ -171,7 +171,7 @@ REASONS: Mapping[str, CodeInfo] = {
     ),
     "not_active": replace(
         CODES[Code.UNAVAILABLE],
-        meaning="The cluster is a standby, or was demoted or replaced, so it serves no clients.",
+        meaning="The cluster is a standby, was demoted or replaced, or has yet to learn that it is the active site.",
         hint="Use the active site. `kvctl standby status` shows this cluster's role.",
     ),
     "not_one_moment": replace(

@@ -255,6 +255,7 @@ _GAUGES: Mapping[str, tuple[str, str]] = {
         "Locations whose follower no longer writes to the archive that was there. 0 outside the meta group.",
     ),
     "kvstore_protection_required": ("protection", "1 if this node requires it: `authentication`, `secret` or `tls`."),
+    "kvstore_site_closed": ("", "1 while this node has yet to learn that its paired site is still the active one."),
     "kvstore_site_role": ("role", "1 for the cluster's role. Only an `active` cluster serves clients."),
     "kvstore_standby_lag_seconds": (
         "keyspace",

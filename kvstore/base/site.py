@@ -1,9 +1,10 @@
 """A cluster's role among the sites that share an archive, and a standby's progress: in REST and in the meta group.
 
+Invariant: a role changes only along a row of TRANSITIONS.
 Invariant: decoding checks every bound, so a decoded document is safe to store.
 """
 
-from typing import Annotated, Literal
+from typing import Annotated, Literal, NamedTuple
 
 import msgspec
 from msgspec import Meta
@@ -14,6 +15,7 @@ from kvstore.base.policy_document import CredentialEntry, Name, TenantEntry, Uni
 
 ENTRIES_MAX = 200  # of each list in one change; together they fit in a batch of the meta group
 PROBLEM_CHARS_MAX = 500
+OWN = "own"  # in place of a checksum: the keyspace is as the cluster's own last active period has left it
 
 Role = Literal["active", "fenced", "demoted", "standby", "promoting"]
 """Only an active cluster serves clients.
@@ -24,12 +26,26 @@ standby    It applies the cuts of an archive.
 promoting  It has applied its last cut, and its shards are being opened.
 """
 PASSIVE: tuple[Role, ...] = ("fenced", "demoted", "standby")  # the shards refuse writes, and their timers stand still
-NEXT_ROLES: dict[Role, tuple[Role, ...]] = {
-    "active": ("fenced", "standby"),
-    "fenced": ("demoted", "standby", "promoting"),
-    "demoted": ("standby", "promoting"),
-    "standby": ("promoting",),
-    "promoting": ("active",),
+Event = Literal["fence", "give up", "stand by", "seal", "serve"]
+
+
+class Transition(NamedTuple):
+    before: tuple[Role, ...]
+    after: Role
+
+
+TRANSITIONS: dict[Event, Transition] = {
+    # A demotion begins; or the archive shows that the cluster was replaced, or has lost writes; or a promotion of an
+    # active cluster needs passive shards.
+    "fence": Transition(("active", "promoting"), "fenced"),
+    # Only `kvctl standby demote`. It has stored the last cuts, unless the cluster was replaced or has lost writes.
+    "give up": Transition(("fenced",), "demoted"),
+    # An active cluster is empty, and does not own the archive. A demoted one's successor has stored a cut.
+    "stand by": Transition(("active", "demoted"), "standby"),
+    # A promotion has marked the archive, raised the revisions and set the timers. A new period begins.
+    "seal": Transition(("fenced", "demoted", "standby"), "promoting"),
+    # Every shard takes writes again.
+    "serve": Transition(("promoting",), "active"),
 }
 CONDITIONS: dict[str, str] = {
     "active": "is active",
@@ -38,11 +54,13 @@ CONDITIONS: dict[str, str] = {
     "standby": "is a standby",
     "promoting": "is being promoted",
 }
+CLOSED = "is closed until it has learned that it is still the active site"
 
 _Id = Annotated[str, Meta(max_length=64)]
 _Number = Annotated[int, Meta(ge=0, le=REVISION_RESTORED_MAX)]
 Printable = Annotated[str, Meta(pattern=r"^[ -~]*$(?!\n)", max_length=PROBLEM_CHARS_MAX)]
 _Few = Meta(max_length=ENTRIES_MAX)
+Names = Annotated[tuple[Name, ...], Meta(max_length=20_000)]
 
 
 class _Document(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True, forbid_unknown_fields=True):
@@ -59,6 +77,7 @@ class AppliedCut(_Document, frozen=True, kw_only=True):
     archive: _Id
     cluster: _Id
     series: _Id
+    period: UnixMs = 0
     number: _Number = 0
     checksum: _Id = ""
     time_ms: UnixMs = 0
@@ -84,7 +103,7 @@ class Following(_Document, frozen=True, kw_only=True):
     `source` is the cluster whose data the standby has, and `manifest` numbers the newest of `archive` that it has seen.
     `applying` is the `fence` of the attempt in progress, or 0.
     `kept` names the standby's own credentials. `current_ms` says when each keyspace last equalled the source's.
-    `written_ms` is the time of the archive's last write; `heard_ms` when that was first seen, by the standby's clock.
+    `unanswered`: the active site does not see the standby's greeting.
     """
 
     applier: _Id
@@ -95,9 +114,10 @@ class Following(_Document, frozen=True, kw_only=True):
     interval_seconds: Annotated[float, Meta(ge=0, le=10**9)] = 0.0
     applying: _Number = 0
     problem: Printable = ""
-    kept: Annotated[tuple[Name, ...], Meta(max_length=20_000)] = ()
+    kept: Names = ()
     current_ms: Annotated[dict[str, UnixMs], Meta(max_length=2_000)] = {}
-    written_ms: UnixMs = 0
+    unanswered: bool = False
+    written_ms: UnixMs = 0  # unused, like the next: records of 0.6 have them
     heard_ms: UnixMs = 0
 
     def __post_init__(self) -> None:
@@ -108,12 +128,17 @@ class Following(_Document, frozen=True, kw_only=True):
 class SiteChange(_Document, frozen=True, kw_only=True):
     """Takes effect only if `turn` is the cluster's plus one. Repeating it with the same `id` changes nothing.
 
-    All but `role` is for a standby. Keyspaces are given by their numbers, except in `limits`.
+    `archive` pairs the site, or with "" ends that. `period` goes with the role `promoting`, and `own` names the
+    credentials that each site has for itself. The rest is for a standby. Keyspaces are given by their numbers, except
+    in `limits`.
     """
 
     turn: _Number
     id: Annotated[str, Meta(min_length=1, max_length=64)]
     role: Role | None = None
+    archive: _Id | None = None
+    period: UnixMs = 0
+    own: Names | None = None
     following: Following | None = None
     cuts: Annotated[tuple[KeyspaceCut, ...], _Few] = ()
     credentials: Annotated[tuple[CredentialEntry, ...], _Few] = ()
@@ -122,12 +147,28 @@ class SiteChange(_Document, frozen=True, kw_only=True):
     deleted: Annotated[tuple[_Number, ...], _Few] = ()
 
     def __post_init__(self) -> None:
-        for name in self.revoked:
+        for name in (*self.revoked, *(self.own or ())):
             check_name(name, "credential")
 
     @property
     def is_report(self) -> bool:
-        return not (self.role or self.credentials or self.revoked or self.limits or self.deleted)
+        return self == SiteChange(turn=self.turn, id=self.id, following=self.following, cuts=self.cuts)
+
+    @property
+    def is_for_standby(self) -> bool:
+        return bool(self.following or self.cuts or self.credentials or self.revoked or self.limits or self.deleted)
+
+    @property
+    def needs_pairing(self) -> bool:
+        """Whether it has a field of Feature.PAIRED_SITES."""
+        has_more = any(one.cut.period for one in self.cuts) or (self.following and self.following.unanswered)
+        return bool(self.archive or self.period or self.own or has_more)
+
+
+class Opening(_Document, frozen=True):
+    """Says that the archive, read after getting this ticket from GET /v1/standby, shows no other active site."""
+
+    ticket: _Id
 
 
 class Site(msgspec.Struct, frozen=True, omit_defaults=True):
@@ -137,6 +178,7 @@ class Site(msgspec.Struct, frozen=True, omit_defaults=True):
     epoch: int = 0  # see `is_passive`
     locks: int = 0  # the number of LOCK_KEYSPACE, which is open in every role
     archive: str = ""  # the id of the archive that it shares with another site, which makes it paired
+    period: int = 0  # names its last active period, and rises with every promotion of either site
 
     def as_role(self, role: Role) -> Site:
         return msgspec.structs.replace(
@@ -153,5 +195,10 @@ def is_passive(epoch: int) -> bool:
     return epoch % 2 == 1
 
 
-def refusal(site: Site) -> NotActive:
-    return NotActive(f"the cluster {CONDITIONS[site.role]}, so it serves no clients")
+def may_become(old: Role, new: Role) -> bool:
+    return old == new or any(old in one.before and new == one.after for one in TRANSITIONS.values())
+
+
+def refusal(role: Role) -> NotActive:
+    """An active cluster refuses clients only while it is closed."""
+    return NotActive(f"the cluster {CLOSED if role == 'active' else CONDITIONS[role]}, so it serves no clients")

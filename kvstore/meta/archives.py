@@ -193,6 +193,7 @@ def describe(location: str, record: ArchiveRecord, names: Mapping[int, str], now
         "restored": record.restored,
         "replaced_seconds": None if record.replaced_ms is None else max(0, now_ms - record.replaced_ms) / 1_000,
         "shared_with": record.shared_with or None,
+        "archive": record.archive or None,
         "keyspaces": [
             {"name": names[number], "has_cut": one.has_cut, "age_seconds": max(0, now_ms - one.at_ms) / 1_000}
             for number, one in sorted(record.keyspaces.items(), key=lambda item: (item[1].at_ms, item[0]))

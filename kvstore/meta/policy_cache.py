@@ -18,6 +18,7 @@ import msgspec
 
 from kvstore.base.site import FOUNDED_AS_STANDBY, refusal
 from kvstore.meta.policy import Policy
+from kvstore.meta.site_door import Door
 from kvstore.storage.held_path import require_in_place
 from kvstore.storage.small_files import read_file, replace_file
 
@@ -25,7 +26,9 @@ logger = logging.getLogger(__name__)
 
 
 class PolicyCache:
-    def __init__(self, path: Path | None = None, cluster: str = "", *, repairs: bool = False) -> None:
+    def __init__(
+        self, path: Path | None = None, cluster: str = "", *, repairs: bool = False, door: Door | None = None
+    ) -> None:
         """Without a `path` the policy is kept in memory only. `repairs`: write a damaged file again at once."""
         self._path = path
         self._repairs = repairs
@@ -33,6 +36,7 @@ class PolicyCache:
         self._writing: asyncio.Future[None] | None = None
         self.damaged: list[str] = []  # the name of the file that was damaged at startup, if the other was intact
         self.cluster = cluster
+        self.door = door or Door()
         self.current = self._load()  # None until this node has received a policy
         self.behind = self.current is not None  # the meta leader has not confirmed it since startup or a failed poll
         self.confirmed_until_ms: float = math.inf  # on the boot clock; see admin/policy
@@ -51,10 +55,16 @@ class PolicyCache:
         for listener in self.listeners:
             listener()
 
+    @property
+    def serves(self) -> bool:
+        """Whether the cluster is active and, if it is paired, this node is open."""
+        site = None if self.current is None else self.current.site
+        return site is None or (site.role == "active" and (not site.archive or self.door.is_open))
+
     def require_serving(self) -> None:
         """Raises NotActive."""
-        if self.current is not None and self.current.site.role != "active":
-            raise refusal(self.current.site)
+        if self.current is not None and not self.serves:
+            raise refusal(self.current.site.role)
 
     async def save(self) -> None:
         """Return once the current policy is on disk, or has failed to get there."""

@@ -15,9 +15,10 @@ from msgspec.structs import replace
 from kvstore.base import documents
 from kvstore.base.errors import Conflict
 from kvstore.base.ids import LOCK_KEYSPACE
-from kvstore.base.site import CONDITIONS, ENTRIES_MAX, NEXT_ROLES, AppliedCut, Following, Site, SiteChange
+from kvstore.base.site import CONDITIONS, ENTRIES_MAX, AppliedCut, Following, Site, SiteChange, may_become
 from kvstore.meta import policy_edits
 from kvstore.meta.archives import age_limit_seconds, archive_key, read_archives
+from kvstore.meta.keyspaces import take_next_number
 from kvstore.meta.members import all_items
 from kvstore.meta.policy import Policy, read_site
 from kvstore.operations import Cas, Delete, Put
@@ -25,6 +26,7 @@ from kvstore.state.shard import ShardState
 
 _HEAD_KEY = b"standby/head"
 _CUTS = b"standby/cuts/"
+UNREPORTED_MS = 60_000  # an applier reports several times within this
 
 
 class Head(msgspec.Struct, frozen=True, omit_defaults=True):
@@ -32,6 +34,8 @@ class Head(msgspec.Struct, frozen=True, omit_defaults=True):
     change: str = ""  # the id of the last one
     since_ms: int = 0  # when the role began
     following: Following | None = None
+    reported_ms: int = 0  # when that was last given
+    own: tuple[str, ...] = ()  # see SiteChange
 
 
 class _StoredCut(msgspec.Struct, frozen=True, array_like=True):
@@ -53,19 +57,27 @@ def check_change(change: SiteChange, head: Head, site: Site) -> None:
     """Raises Conflict."""
     if change.turn != head.turn + 1:
         raise Conflict(f"another applier or command has acted meanwhile, and the cluster {CONDITIONS[site.role]}")
-    if change.role not in (None, site.role, *NEXT_ROLES[site.role]):
+    if not may_become(site.role, change.role or site.role):
         raise Conflict(f"the cluster {CONDITIONS[site.role]}, so its role cannot become {change.role}")
-    if (change.role or site.role) != "standby" and change != SiteChange(
-        turn=change.turn, id=change.id, role=change.role
-    ):
+    if change.period and (change.role != "promoting" or change.period <= site.period):
+        raise Conflict("only a promotion begins a period, which must be later than the last")
+    if change.is_for_standby and (change.role or site.role) != "standby":
         raise Conflict("only a standby takes the contents of an archive")
+
+
+def _site_after(change: SiteChange, site: Site) -> Site:
+    archive = site.archive if change.archive is None else change.archive
+    return replace(site.as_role(change.role or site.role), archive=archive, period=change.period or site.period)
+
+
+def changes_policy(change: SiteChange, site: Site) -> bool:
+    return _site_after(change, site) != site or bool(change.credentials or change.revoked or change.limits)
 
 
 def edited(policy: Policy, change: SiteChange, numbers: Mapping[str, int]) -> Policy:
     """Raises KVError."""
-    if change.role not in (None, policy.site.role):
-        site = replace(policy.site.as_role(change.role), locks=numbers.get(LOCK_KEYSPACE, 0))
-        policy = replace(policy, site=site)
+    if (site := _site_after(change, policy.site)) != policy.site:
+        policy = replace(policy, site=replace(site, locks=numbers.get(LOCK_KEYSPACE, 0)))
     gone = {*change.revoked, *(one.name for one in change.credentials)}
     policy = replace(policy, credentials={name: one for name, one in policy.credentials.items() if name not in gone})
     policy = policy_edits.add(policy, map(policy_edits.from_entry, change.credentials))
@@ -77,7 +89,8 @@ def record_writes(meta: ShardState, change: SiteChange, now_ms: int) -> list[Put
     head, old, stored = read_head(meta), read_site(meta), meta.get(_HEAD_KEY)
     site = old.as_role(change.role or old.role)
     following = (change.following or head.following) if site.role == "standby" else None
-    new = Head(change.turn, change.id, head.since_ms if site.role == old.role else now_ms, following)
+    since_ms, own = head.since_ms if site.role == old.role else now_ms, head.own if change.own is None else change.own
+    new = Head(change.turn, change.id, since_ms, following, now_ms if change.following else head.reported_ms, own)
     writes: list[Put | Delete | Cas] = [
         Cas(0, _HEAD_KEY, msgspec.msgpack.encode(new), stored.mod_revision if stored else 0)
     ]
@@ -115,18 +128,37 @@ def describe(meta: ShardState, numbers: Mapping[str, int], now_ms: int) -> docum
         rows.append(
             {"name": name, "number": number, "state": state, "lag_seconds": lag, "cut": msgspec.to_builtins(cut)}
         )
+    obstacle = _obstacle(site, head, rows, now_ms)
     return {
         "role": site.role,
+        "paired": site.archive or None,
+        "period": site.period,
         "since_ms": head.since_ms,
         "location": head.following.location if head.following else None,
         "problem": (head.following.problem or None) if head.following else None,
-        "promotable": site.role != "active" and all(row["state"] == "whole" for row in rows),
+        "promotable": not obstacle,
+        "obstacle": obstacle or None,
         "lag_limit_seconds": lag_limit_seconds(head),
         "keyspaces": rows,
         "epoch": site.epoch,
         "turn": head.turn,
+        "next_keyspace": take_next_number(meta)[0],
+        "own": list(head.own),
         "following": msgspec.to_builtins(head.following),
     }
+
+
+def _obstacle(site: Site, head: Head, rows: list[documents.StandbyKeyspace], now_ms: int) -> str:
+    """What keeps a planned switch from promoting the cluster. A promotion asks after a round of its own."""
+    if site.role != "standby" or head.following is None:
+        return f"the cluster {CONDITIONS[site.role]}"
+    if unfinished := sorted(row["name"] for row in rows if row["state"] != "whole"):
+        return f"these keyspaces are not at a whole cut: {', '.join(unfinished[:20])}"
+    if head.following.problem:
+        return "the applier's last round has failed"
+    if not head.following.applier or 0 < head.reported_ms < now_ms - UNREPORTED_MS:  # 0.6 stores no such time
+        return "no applier is running"
+    return ""
 
 
 def _state_of(cut: AppliedCut | None) -> str:

@@ -143,7 +143,7 @@ class NodeEtcd:
             self.runners.append(runner)
             grpc = GrpcServer(endpoint, metrics, parts.fatal)
             self._exits.push_async_callback(grpc.close)
-            self._held[address] = EtcdSite(runner, listener, grpc, http2, lambda: sites.site.role == "active")
+            self._held[address] = EtcdSite(runner, listener, grpc, http2, lambda: sites.serves)
             sites.on_inactive(runner.dismiss_connections)
         sites.on_inactive(http2.dismiss_connections)
         self._exits.push_async_callback(self._close)

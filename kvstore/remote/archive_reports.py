@@ -13,7 +13,7 @@ from dataclasses import asdict
 from typing import Any
 from urllib.parse import quote
 
-from kvstore.archive.follower import Standing
+from kvstore.archive.history import Standing
 from kvstore.base import documents
 from kvstore.base.ids import LOCK_KEYSPACE
 from kvstore.base.site import PROBLEM_CHARS_MAX

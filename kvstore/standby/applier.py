@@ -3,6 +3,7 @@
 Invariant: every file of a cut is read and checked before its first write. Increments stay in memory or in temporary
            files, so they are finished even if the archive is lost meanwhile.
 Invariant: one keyspace's cuts are in memory at a time, and its failure does not keep the others from theirs.
+Invariant: while the active site is idle, a round's requests to the archive do not grow with the keyspaces.
 Invariant: only the applier that the cluster names changes it. Another waits until that one falls silent.
 Invariant: one that has just started replaces an applier at once, as its own predecessor, but never a promotion.
 """
@@ -12,11 +13,9 @@ import logging
 import secrets
 from collections.abc import AsyncIterator, Callable, Iterator
 from contextlib import ExitStack, asynccontextmanager, contextmanager, suppress
-from dataclasses import dataclass
 from functools import partial
 from typing import Any
 
-import aiohttp
 from msgspec.structs import replace
 
 from kvstore.archive.catalog import NotRestorable
@@ -25,10 +24,9 @@ from kvstore.archive.merge import Merge
 from kvstore.archive.ownership import Refused
 from kvstore.archive.view import revision_of
 from kvstore.backup.encryption import KeyMismatch
-from kvstore.backup.fetch import Blocking
 from kvstore.backup.frames import BackupDamaged, LeaseGrant
 from kvstore.backup.scratch import ScratchFailed
-from kvstore.backup.store import Store, StoreError
+from kvstore.backup.store import StoreError
 from kvstore.base import documents
 from kvstore.base.ids import DEFAULT_KEYSPACE_NAME
 from kvstore.base.site import PROBLEM_CHARS_MAX, AppliedCut, Following, KeyspaceCut
@@ -41,7 +39,9 @@ from kvstore.remote.failure import CommandFailed
 from kvstore.restore.archive_source import parallel_for
 from kvstore.restore.keyspaces import create_keyspace
 from kvstore.standby.configuration import mirror_policy, mirror_settings, read_policy
-from kvstore.standby.ledger import Ledger, patiently
+from kvstore.standby.greeter import UNANSWERED, Greeter
+from kvstore.standby.ledger import patiently
+from kvstore.standby.link import Link
 from kvstore.standby.shards import CutWriter, Overtaken
 from kvstore.standby.source import Source, Step
 
@@ -57,21 +57,6 @@ ATTEMPTS_MAX = 3  # at one cut, each with a higher revision
 ARCHIVE_ERRORS = (StoreError, BackupDamaged, KeyMismatch, NotRestorable, Refused, ScratchFailed, OSError)
 
 
-@dataclass(frozen=True, slots=True)
-class Link:
-    """A cluster and an archive."""
-
-    ledger: Ledger
-    session: aiohttp.ClientSession
-    url: str
-    location: Store
-    history: str | None
-    blocking: Blocking
-
-    async def source(self, *lineage: str, prefer: str = "") -> Source:
-        return await self.blocking(partial(Source.open, self.location, self.history, lineage, prefer=prefer))
-
-
 class Applier:
     """For a cluster whose role is standby."""
 
@@ -84,6 +69,10 @@ class Applier:
         self._reported_at = 0.0
         self._configured: object = None  # the manifest and keyspaces of the last `_configure`
         self._keyspaces: dict[str, documents.Keyspace] = {}
+        self._promotes = promotes
+        self._source: Source | None = None  # of the last round, unless that has failed
+        self._greeter = Greeter(link.ledger.cluster)
+        self._rounds = 0
         self.applied = 0  # steps, so far
 
     # -- the applier's place
@@ -149,10 +138,14 @@ class Applier:
         problems: list[str] = []
         async with self.reporting():
             with _noting(problems, self._link.url):
-                await self._follow(source := await self.source(), problems)
-                await self._note_last_write(source)
-        if problems:  # the owner's follower may be failing for the same reason, which is no silence
-            self._report = replace(self._report, written_ms=0)
+                await self._follow(source := await self._current_source(), problems)
+                with _noting(problems, "greeting the active site"):
+                    await self._greet(source)
+        self._rounds += 1
+        if problems:
+            self._source = None
+        if self._report.unanswered:
+            problems.append(UNANSWERED)
         self._report = replace(self._report, problem=ascii(problems[0])[1:-1][:PROBLEM_CHARS_MAX] if problems else "")
         if self._report != self._ledger.following or self._now() >= self._reported_at + REPORT_SECONDS:
             await self._send()
@@ -179,8 +172,12 @@ class Applier:
         finally:
             await tasks.close()
 
-    async def source(self) -> Source:
-        """Raises CommandFailed and ARCHIVE_ERRORS."""
+    async def _current_source(self) -> Source:
+        if self._source is None or self._promotes or await self._link.blocking(self._source.is_outdated):
+            self._source = await self._open_source()
+        return self._source
+
+    async def _open_source(self) -> Source:
         report = self._report
         source = await self._link.source(*filter(None, [report.source]), prefer=report.archive)
         source.require_whole_cluster()
@@ -189,12 +186,10 @@ class Applier:
         return source
 
     async def _follow(self, source: Source, problems: list[str]) -> None:
-        manifest, report = source.manifest, self._report
+        manifest, report, blocking = source.manifest, self._report, self._link.blocking
         wanted = {name: series for series, name in manifest.keyspaces.items()}
         self._keyspaces = await self._ledger.keyspaces()
-        kept = set(report.kept)
-        if not (report.archive or report.source):  # nothing has come from another site yet
-            kept = {one.name for one in (await read_policy(self._ledger)).credentials}
+        kept = await self._own_credentials(manifest)
         # A keyspace that the standby lacks is behind from when it first appeared.
         appeared = {name: manifest.time_ms for name in wanted if name not in self._keyspaces}
         self._report = replace(
@@ -205,18 +200,24 @@ class Applier:
             if report.source
             else "",  # until it has data, any archive may take this one's place
             interval_seconds=manifest.interval_ms / 1_000,
-            kept=tuple(sorted(kept - {one.name for one in manifest.policy.credentials})),
+            kept=kept,
             current_ms=appeared | {name: at_ms for name, at_ms in report.current_ms.items() if name in wanted},
         )
         for name in list(self._keyspaces):
             cut = self._cut_of(name)
-            if name not in wanted or (cut and cut.cluster == manifest.cluster and cut.series != wanted[name]):
+            is_other = cut and cut.series != wanted.get(name)
+            if name not in wanted or (cut and is_other and await blocking(partial(source.is_deleted, cut.series))):
                 await self._delete(name)
         with _noting(problems, "credentials, limits and settings"):  # first, so that a revocation waits for no load
             await self._configure(manifest)
-        for name, series in sorted(wanted.items(), key=lambda item: self._cut_of(item[0]) is None):
+        names = sorted(wanted, key=lambda name: (self._cut_of(name) is None, name))
+        for name in names:
+            # A follower may die between a cut and the record that names it, so idle keyspaces are listed in turn.
+            trusts_record = not self._promotes and name != names[self._rounds % len(names)]
+            look = partial(source.may_have_more, wanted[name], self._cut_of(name), trusts_record=trusts_record)
             with _noting(problems, f"keyspace {name}"):
-                await self._advance(source, name, series)
+                if await blocking(look):
+                    await self._advance(source, name, await blocking(partial(source.series_for, name, wanted[name])))
             if (cut := self._cut_of(name)) is not None and cut.is_whole:
                 self._report = replace(
                     self._report, current_ms=self._report.current_ms | {name: source.current_ms(cut)}
@@ -224,13 +225,21 @@ class Applier:
         if not problems:
             await self._configure(manifest)
 
-    async def _note_last_write(self, source: Source) -> None:
-        """So that a promotion need not wait again through a silence that has already passed."""
-        idle_ms = source.idle.time_ms if source.idle else 0
-        written_ms = max(source.manifest.time_ms, idle_ms, *self._report.current_ms.values())
-        if written_ms != self._report.written_ms:
-            heard_ms = await self._ledger.time_ms()
-            self._report = replace(self._report, written_ms=written_ms, heard_ms=heard_ms)
+    async def _own_credentials(self, manifest: ClusterManifest) -> tuple[str, ...]:
+        """Those from before the standby first saw an archive, unless they are gone or the archive has the very same."""
+        report = self._report
+        is_first = not (report.archive or report.source)
+        if not (is_first or report.kept):
+            return ()
+        archived = {(one.name, one.created_ms) for one in manifest.policy.credentials}
+        own = [one for one in (await read_policy(self._ledger)).credentials if is_first or one.name in report.kept]
+        return tuple(sorted(one.name for one in own if (one.name, one.created_ms) not in archived))
+
+    async def _greet(self, source: Source) -> None:
+        if self._ledger.can_pair:
+            own = [one.name for one in source.manifest.policy.credentials if one.name in self._report.kept]
+            if (is_answered := await self._link.blocking(partial(self._greeter.is_answered, source, own))) is not None:
+                self._report = replace(self._report, unanswered=not is_answered)
 
     def _cut_of(self, name: str) -> AppliedCut | None:
         return self._ledger.cuts.get(self._keyspaces[name]["number"]) if name in self._keyspaces else None
@@ -241,9 +250,9 @@ class Applier:
             logger.info("%s: deleted the keyspace", name)
 
     async def _configure(self, manifest: ClusterManifest) -> None:
-        state = manifest.checksum, [row["number"] for row in self._keyspaces.values()]
+        state = manifest.checksum, [row["number"] for row in self._keyspaces.values()], self._report.kept
         if state != self._configured:
-            await self._send()  # so a credential that the archive has replaced no longer counts as the standby's own
+            await self._send()  # so that the next applier knows which credentials are the standby's own
             await mirror_policy(self._ledger, manifest, self._keyspaces, self._report.kept)
             await mirror_settings(self._ledger, manifest, self._keyspaces)
             self._configured = state
@@ -252,8 +261,6 @@ class Applier:
 
     async def _advance(self, source: Source, name: str, series: str) -> None:
         blocking, applied = self._link.blocking, self._cut_of(name)
-        if applied and applied.series != series and not await blocking(partial(source.has_cut, series)):
-            series = applied.series  # its successor, in a new owner, has no base yet
         with ExitStack() as stack:
             try:
                 fetched = await self._fetch(stack, source, partial(source.step, series, applied))
@@ -289,7 +296,8 @@ class Applier:
 
     async def _apply(self, name: str, step: Step, merge: Merge, grants: list[LeaseGrant]) -> None:
         link, head, number, old = self._link, step.head, self._keyspaces[name]["number"], self._cut_of(name)
-        begun = AppliedCut(archive=head.archive, cluster=head.keyspace.cluster, series=head.keyspace.series)
+        info = head.keyspace
+        begun = AppliedCut(archive=head.archive, cluster=info.cluster, series=info.series, period=info.period)
         clock_ms, highest = 0, old.fence if old else 0
         if old and not step.is_load:
             begun, clock_ms = old, old.clock_ms + sum(cut.elapsed_ms for cut in step.chain)

@@ -1,6 +1,6 @@
 """Gives a standby the credentials, limits and settings of an archive's newest manifest.
 
-Invariant: a credential that the archive lacks is revoked, unless the standby had it before it first saw the archive.
+Invariant: the standby's own credentials are neither replaced nor revoked. Its applier may be running with one.
 """
 
 from collections.abc import Iterator, Mapping, Sequence
@@ -31,7 +31,9 @@ async def mirror_policy(
     credentials, valid = {one.name: one for one in own.credentials}, {*kept, *(one.name for one in wanted.credentials)}
     for names in _chunks(sorted(credentials.keys() - valid)):
         await ledger.change(revoked=names)
-    for changed in _chunks([one for one in wanted.credentials if credentials.get(one.name) != one]):
+    for changed in _chunks(
+        [one for one in wanted.credentials if one.name not in kept and credentials.get(one.name) != one]
+    ):
         await ledger.change(credentials=changed)
     have, want = ({one.keyspace: one for one in policy.tenants} for policy in (own, wanted))
     pairs = [(have.get(name, TenantEntry(name)), want.get(name, TenantEntry(name))) for name in keyspaces]

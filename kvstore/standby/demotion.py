@@ -1,4 +1,4 @@
-"""The ways out of the active role: a demotion, the mark of another cluster's promotion, and becoming a standby.
+"""The ways out of the active role: a demotion, a follower's finding in the archive, and becoming a standby.
 
 Invariant: a demotion stores its last cuts only after every shard has refused writes in its log.
 Invariant: a cluster that may hold writes which the archive lacks is overwritten only after an operator's command.
@@ -7,76 +7,86 @@ Invariant: a cluster that may hold writes which the archive lacks is overwritten
 import logging
 from contextlib import suppress
 from functools import partial
+from itertools import batched
 from typing import Any
 from urllib.parse import quote
 
-import aiohttp
-
+from kvstore.archive import greetings
 from kvstore.archive.catalog import NoArchive
 from kvstore.archive.cluster import Descent
-from kvstore.archive.cuts import ClusterManifest, Cut
-from kvstore.archive.follower import Follower
-from kvstore.archive.ownership import is_replaced
-from kvstore.base.site import CONDITIONS, Following
+from kvstore.archive.cuts import Cut
+from kvstore.archive.guest import Guest
+from kvstore.archive.histories import histories_in
+from kvstore.archive.ownership import Behind, Replaced, is_replaced
+from kvstore.base.site import CONDITIONS, ENTRIES_MAX, OWN, AppliedCut, Following, KeyspaceCut
 from kvstore.remote.archive_reports import location_of
 from kvstore.remote.failure import CommandFailed
 from kvstore.remote.reporting import warn
-from kvstore.remote.rest_cluster import RestCluster
-from kvstore.standby.applier import Link
 from kvstore.standby.ledger import Ledger
+from kvstore.standby.link import Link
 from kvstore.standby.shards import announce_role
 
 logger = logging.getLogger("kvstore.archive")
 
-UNARCHIVED = "its writes since its last cut are in no archive, and a standby's first load discards them"
+UNARCHIVED = "its writes since its last cut are in no archive, and are discarded once it is the standby"
+GUEST_ROLES = ("active", "fenced", "demoted")
 
 
-async def _fence(ledger: Ledger, session: aiohttp.ClientSession) -> None:
-    if ledger.role == "active":
-        await ledger.change(role="fenced")
-    await announce_role(ledger, session)
+async def _fence(link: Link) -> None:
+    if link.ledger.role == "active":
+        await link.ledger.transit("fence")
+    await announce_role(link.ledger, link.session)
 
 
-async def give_way(ledger: Ledger, session: aiohttp.ClientSession, newest: ClusterManifest) -> None:
-    """For a follower that has read a promotion's mark. Raises CommandFailed and KVError."""
+async def give_way(link: Link, finding: Replaced | Behind) -> None:
+    """For a follower. Raises CommandFailed and KVError, or the finding if the cluster has no other site to yield to."""
+    ledger = link.ledger
     await ledger.open()  # first: if this cluster is promoted meanwhile, its turn changes
-    descent = await RestCluster(ledger.rest).descent()
-    if ledger.role in ("active", "fenced") and is_replaced(newest, ledger.cluster, descent):
-        await _fence(ledger, session)
-        logger.error("cluster %s was promoted, so this cluster now refuses clients", newest.cluster)
+    if isinstance(finding, Replaced):
+        still_holds = is_replaced(finding.newest, ledger.cluster, await link.cluster.descent())
+    elif finding.has_standby or ledger.paired:
+        still_holds = finding.period == ledger.period
+    else:
+        raise finding
+    if still_holds and ledger.role in ("active", "fenced"):
+        await _fence(link)
+        logger.error("%s; this cluster now refuses clients", finding)
 
 
-async def demote(link: Link, follower: Follower) -> list[Cut]:
-    """Returns the last cuts, if it has stored them. `follower` must accept a fenced cluster.
+async def demote(link: Link, guest: Guest) -> list[Cut]:
+    """Returns the last cuts, if it has stored them. `guest` must accept GUEST_ROLES.
 
-    Raises CommandFailed, and the errors of the archive and the follower.
+    Raises CommandFailed, and the errors of the archive and the guest.
     """
     ledger = link.ledger
-    if ledger.role in ("standby", "promoting"):
+    if ledger.role not in GUEST_ROLES:
         raise CommandFailed("REFUSED", f"the cluster {CONDITIONS[ledger.role]}", hint="demote the active site")
     source = await link.source(ledger.cluster, prefer=ledger.cluster)
-    if ledger.role == "demoted":
+    is_owner, heads = source.manifest.cluster == ledger.cluster, []
+    if ledger.role == "demoted" and (source.manifest.released or not is_owner):
         return []
-    heads = []
-    if source.manifest.cluster == ledger.cluster:
+    if is_owner:
         source.require_whole_cluster()
-        await follower.cut()  # the slow part, and any failure, come before clients are refused
+        await guest.cut()  # the slow part, and any failure, come before clients are refused
         await ledger.read()
-        await _fence(ledger, link.session)
-        heads = await follower.release()
+        await _fence(link)
+        heads = await guest.release()
+        await ledger.read()  # a follower may have paired the site
     elif ledger.cluster in source.manifest.earlier or is_replaced(source.manifest, ledger.cluster, Descent()):
-        await _fence(ledger, link.session)
+        await _fence(link)
         warn(f"cluster {source.manifest.cluster} has taken over from this one; {UNARCHIVED}")
     else:
         hint = "start kvctl archive follow first"
         raise CommandFailed("REFUSED", f"the archive belongs to cluster {source.manifest.cluster}", hint=hint)
-    await ledger.change(role="demoted")
+    if ledger.role not in ("fenced", "demoted"):
+        raise CommandFailed("REFUSED", "another command has promoted the cluster", hint="see kvctl standby status")
+    await ledger.transit("give up")
     return heads
 
 
 async def _is_empty(ledger: Ledger) -> bool:
     for name, row in (await ledger.keyspaces()).items():
-        if row["suspended"]:  # it cannot be read, and somebody has had a reason
+        if row["suspended"] or row.get("restoring"):  # it cannot be read, and somebody has had a reason
             return False
         path = f"/v1/kv/{quote(name, safe='')}?limit=1"
         page = await ledger.get(path, dict[str, Any])
@@ -89,6 +99,8 @@ async def _is_empty(ledger: Ledger) -> bool:
 
 async def why_no_standby(link: Link) -> str:
     """For an active cluster. Raises CommandFailed and the archive's errors."""
+    if link.ledger.paired:
+        return "the cluster is the active one of two sites"
     if not await _is_empty(link.ledger):
         return "the cluster is active, and is not empty"
     with suppress(NoArchive):  # the active site may be set up later
@@ -97,21 +109,56 @@ async def why_no_standby(link: Link) -> str:
     return ""
 
 
-async def has_successor(link: Link) -> bool:
-    """Whether another cluster has stored a cut of each of its keyspaces. Until then, this one keeps its data."""
-    source = await link.source(link.ledger.cluster)
+async def succeed(link: Link) -> bool:
+    """Make a demoted cluster the standby, if another period has stored a cut since its own. Returns whether it did.
+
+    Each keyspace counts as whole with its own data, so a failover back need not wait for the successor's bases.
+    """
+    ledger, source = link.ledger, await link.source(link.ledger.cluster)
     source.require_whole_cluster()
+    last_cuts, own = await link.blocking(source.last_cuts), (ledger.cluster, ledger.period)
+    reached = last_order(last_cuts, own)
+    if not any(cut.order > reached and cut.keyspace.series in source.manifest.keyspaces for cut in last_cuts):
+        return False
+    own_cuts = [cut for cut in last_cuts if cut.keyspace.active_period == own]
+    # After a rollback its data is older than its own cuts, which it loads like any others.
+    is_current = source.manifest.cluster != ledger.cluster and not await link.why_behind(source, own_cuts)
+    revisions, kept = await announce_role(ledger, link.session), []
+    for one in (await link.cluster.survey()).keyspaces if is_current else ():
+        cut = AppliedCut(
+            archive=source.archive.id, cluster=ledger.cluster, series=one.series, period=ledger.period, checksum=OWN,
+            time_ms=reached[1] or ledger.period, revision=revisions.get(one.name, 0),
+        )  # fmt: skip
+        kept.append(KeyspaceCut(one.number, cut))
+    first, *others = list(batched(kept, ENTRIES_MAX, strict=False)) or [()]
+    await become_standby(link, first)
+    for cuts in others:
+        await ledger.change(cuts=cuts)
+    return True
 
-    def is_successors(series: str) -> bool:
-        head = source.archive.newest(source.archive.series(series))
-        return head is not None and head.keyspace.cluster != link.ledger.cluster
 
-    return await link.blocking(partial(all, map(is_successors, source.manifest.keyspaces)))
+def last_order(last_cuts: list[Cut], active_period: tuple[str, int]) -> tuple[int, int]:
+    """A cut with a higher `order` was stored after that period."""
+    times_ms = [cut.time_ms for cut in last_cuts if cut.keyspace.active_period == active_period]
+    return active_period[1], max(times_ms, default=0)
 
 
-async def become_standby(link: Link) -> None:
-    """An active cluster must be empty, and any other must have a successor. Raises CommandFailed."""
+async def become_standby(link: Link, cuts: tuple[KeyspaceCut, ...] = ()) -> None:
+    """Raises CommandFailed."""
     ledger = link.ledger
     source = "" if ledger.role == "active" else ledger.cluster
-    await ledger.change(role="standby", following=Following(applier="", location=location_of(link.url), source=source))
+    following = Following(applier="", location=location_of(link.url), source=source, kept=ledger.own)
+    await ledger.transit("stand by", following=following, cuts=cuts)
     logger.info("the cluster is now a standby, and refuses clients until it is promoted")
+
+
+async def unpair(link: Link) -> None:
+    """For the active site, once no standby is left. Raises CommandFailed and the archive's errors."""
+    ledger = link.ledger
+    if ledger.role != "active" or (await link.cluster.site()).is_closed:
+        hint = "kvctl standby promote makes it serve, once you know that no other site does"
+        raise CommandFailed("REFUSED", "only a site that serves clients can be unpaired", hint=hint)
+    for history in (await link.blocking(partial(histories_in, link.location))).values():
+        await link.blocking(partial(greetings.withdraw, history))  # first, or its follower would pair it again
+    if ledger.paired:
+        await ledger.change(archive="", own=())

@@ -3,38 +3,42 @@
 The steps are: check the owner, apply the newest cuts, mark the archive, raise the revisions and set the timers, open
 the shards, and admit clients. Only the cuts depend on the size of the data. The command can be repeated.
 
-Invariant: even with `force`, every keyspace of a standby is exactly one cut.
-Invariant: without `force`, the owner is demoted or silent, and the cluster lacks no cut that is known to exist,
-           in any related history, unless its restore has chosen an earlier one.
+Invariant: without `failover`, no other site can be serving: the archive's owner is demoted, or is this cluster.
+Invariant: without `force`, the cluster lacks no cut that is known to exist, in any related history, unless its restore
+           has chosen an earlier one.
+Invariant: even with `force`, no keyspace of a standby holds a part of a cut.
 Invariant: no client is admitted before every shard's revision is above any that another site can have issued.
 """
 
 import asyncio
 import random
-from contextlib import suppress
+from contextlib import nullcontext, suppress
 from dataclasses import dataclass, field
 from functools import partial
 
 from kvstore.archive.catalog import NotRestorable
 from kvstore.archive.claim import Claim
-from kvstore.archive.cluster import Descent
-from kvstore.archive.location import Silence, is_followed
-from kvstore.archive.ownership import is_after_copy, is_former_owner
-from kvstore.archive.view import ArchiveView
+from kvstore.archive.cluster import Descent, SiteView
+from kvstore.archive.cuts import Cut
+from kvstore.archive.ownership import is_after_copy, is_former_owner, is_replaced
+from kvstore.archive.rollback import later_period
+from kvstore.archive.view import revision_of
 from kvstore.backup.frames import BackupDamaged
 from kvstore.backup.store import AlreadyExists, StoreError
-from kvstore.base import documents
 from kvstore.base.ids import family_of
 from kvstore.base.revision_floor import floor_above
-from kvstore.base.site import AppliedCut
+from kvstore.base.site import OWN, AppliedCut
 from kvstore.operations.mirror import StartTimers
 from kvstore.remote.archive_reports import location_of
 from kvstore.remote.failure import CommandFailed
 from kvstore.remote.reporting import note, warn
-from kvstore.remote.rest_cluster import descent_of
+from kvstore.remote.rest_cluster import UNMARKED
 from kvstore.restore.source import note_restoring
-from kvstore.standby.applier import BUSY_REPORT_SECONDS, Applier, Link
-from kvstore.standby.ledger import patiently
+from kvstore.standby.applier import BUSY_REPORT_SECONDS, Applier
+from kvstore.standby.demotion import last_order
+from kvstore.standby.greeter import Greeter
+from kvstore.standby.ledger import patiently, persistently
+from kvstore.standby.link import Link
 from kvstore.standby.shards import announce_role, visit_shards
 from kvstore.standby.source import Source
 
@@ -50,34 +54,50 @@ class Outcome:
     cuts: dict[str, AppliedCut] = field(default_factory=dict)  # by keyspace; only of a standby
     revisions: dict[str, int] = field(default_factory=dict)  # likewise: new ones are above these
     is_complete: bool = False  # it has every write that a demoted owner has acknowledged
-    was_active: bool = False  # and the archive's owner, so nothing was done
+    was_active: bool = False  # and the archive's owner, so at most it was opened
 
 
 class Promotion:
-    """`run` raises CommandFailed and the archive's errors."""
+    """`run` and `check` raise CommandFailed, KVError and the archive's errors."""
 
-    def __init__(self, link: Link, *, force: bool) -> None:
+    def __init__(self, link: Link, *, failover: bool = False, force: bool = False) -> None:
         self._link = link
         self._ledger = link.ledger
+        self._failover = failover
         self._force = force
         self._outcome = Outcome()
         self._lineage: list[str] = []  # the clusters whose data this one has
         self._descent = Descent()  # not of a standby
         self._source: Source | None = None  # None if the archive cannot be read
-        self._written_ms = 0  # the last sign of its owner
+        self._last_cuts: list[Cut] = []  # of its series
         self._marked_ms = 0
+
+    async def check(self) -> None:
+        """That a planned switch would promote the cluster. It changes nothing."""
+        await self._read_archive()
+        await self._check_branches()
+        if self._ledger.obstacle:
+            raise CommandFailed("REFUSED", self._ledger.obstacle, hint="see kvctl standby status")
+        assert self._source is not None
+        await self._link.blocking(partial(Greeter(self._ledger.cluster).try_writing, self._source))
 
     async def run(self) -> Outcome:
         ledger = self._ledger
+        before = await persistently(self._link.cluster.site)
+        await self._read_archive()
+        source = self._source
+        if ledger.role == "promoting" and source and is_replaced(source.manifest, ledger.cluster, self._descent):
+            await ledger.transit("fence")  # another site was promoted while this promotion was interrupted
+        if ledger.role == "active" and await self._stays_active():
+            await self._open(before)
+            return Outcome(was_active=True)
         if ledger.role != "promoting":
-            await self._read_archive()
-            if self._source and (ledger.role, self._source.manifest.cluster) == ("active", ledger.cluster):
-                return Outcome(was_active=True)
             await self._check_branches()
             await self._check_owner()
             await (self._leave_standby() if ledger.role == "standby" else self._seal())
         await announce_role(ledger, self._link.session)
-        await ledger.change(role="active")
+        await self._open()
+        await ledger.transit("serve")
         with suppress(CommandFailed):  # the cluster then warns until a follower stores its cuts
             await ledger.rest.change("POST", "/v1/ancestors", {"clusters": [], "archive": location_of(self._link.url)})
         return self._outcome
@@ -87,6 +107,14 @@ class Promotion:
             raise CommandFailed("REFUSED", problem, hint=hint)
         warn(problem)
 
+    def _require_failover(self, problem: str) -> None:
+        if not self._failover:
+            hint = (
+                "run kvctl standby demote on the active site first; if that site is lost, --failover promotes this one "
+                "without its writes since its last cuts"
+            )
+            raise CommandFailed("REFUSED", problem, hint=hint)
+
     # -- the archive's owner
 
     async def _read_archive(self) -> None:
@@ -94,24 +122,37 @@ class Promotion:
         if (following := ledger.following) is not None:
             self._lineage, prefer = [following.source] if following.source else [], following.archive
         else:
-            self._descent = descent_of(await ledger.get("/v1/ancestors", documents.Ancestors))
+            self._descent = await persistently(link.cluster.descent)
             self._lineage, prefer = [ledger.cluster, *self._descent.ancestors], ledger.cluster
         try:
             source = await link.source(*self._lineage, prefer=prefer)
-            self._written_ms, self._source = await link.blocking(source.archive.latest_ms), source
+            self._last_cuts, self._source = await link.blocking(source.last_cuts), source
         except _UNREADABLE as error:
-            if ledger.role == "active":  # it has nothing to gain but the mark
+            if ledger.role == "active" and not ledger.paired:  # it has nothing to gain but the mark
                 raise
-            hint = "check the URL and its options; if the archive is lost, --force promotes the cluster as it is"
+            hint = "check the URL and its options; if the archive is lost, --force goes on with the cluster as it is"
             self._unless_forced(
                 f"cannot read the archive, so it is not marked and no other site is fenced: {error}", hint
             )
+
+    async def _stays_active(self) -> bool:
+        """Whether an active cluster needs no new period. One that has only marked the archive was interrupted."""
+        if (source := self._source) is None:
+            return True
+        if source.manifest.cluster != self._ledger.cluster or self._ledger.paired not in ("", source.archive.id):
+            return False
+        own = {one.series for one in (await persistently(self._link.cluster.survey)).keyspaces}
+        has_begun = self._descent.is_promoted or not own.isdisjoint(source.manifest.keyspaces)
+        return has_begun and not await self._why_behind(source)
+
+    async def _why_behind(self, source: Source) -> str:
+        return await persistently(partial(self._link.why_behind, source, self._last_cuts))
 
     async def _check_branches(self) -> None:
         if self._source is None:
             return
         try:
-            later = await self._link.blocking(partial(self._source.later_branch, self._written_ms))
+            later = await self._link.blocking(self._source.later_branch)
         except _UNREADABLE as error:
             hint = "repeat the command, or pass --force to give up any later cuts there"
             return self._unless_forced(f"cannot read the archive's other histories: {error}", hint)
@@ -123,43 +164,58 @@ class Promotion:
 
     async def _check_owner(self) -> None:
         ledger, source = self._ledger, self._source
-        if source is None or (owner := source.manifest.cluster) == ledger.cluster:
-            return
-        is_former = is_former_owner(source.manifest, ledger.cluster, self._descent)
-        is_descendant = not is_former and family_of(owner) in map(family_of, self._lineage)
-        if ledger.role != "standby" and not is_descendant:
-            hint = "try again once kvctl standby follow has made it a standby, or pass --force to give those writes up"
-            self._unless_forced(f"this cluster lacks the writes of cluster {owner}, which owns the archive", hint)
-        if not (source.manifest.released or self._force) and await self._is_owner_alive(source):
-            raise _still_archiving(owner)
-        if ledger.role != "standby" and is_descendant:
-            cut_ms = max((time_ms for _, time_ms in (await self._archived()).values()), default=0)
-            if is_after_copy(cut_ms, source.manifest, self._descent):
-                self._unless_forced(
-                    f"this cluster lacks the cuts that cluster {owner} has stored since this copy of it was begun",
-                    "restore the archive into a new cluster, or pass --force to give their writes up",
-                )
+        if source is None:
+            return self._require_failover("the archive does not show that the other site was demoted")
+        manifest, owner = source.manifest, source.manifest.cluster
+        if owner != ledger.cluster and not manifest.released:
+            self._require_failover(f"cluster {owner} was not demoted, so it may still be serving")
+        if ledger.role == "standby":
+            own = [cut for cut in self._last_cuts if cut.keyspace.cluster == ledger.cluster]
+            if owner == ledger.cluster and not manifest.released and later_period(ledger.period, own):
+                self._require_failover("this cluster has forgotten that it was promoted")
+        elif ledger.paired not in ("", source.archive.id):
+            hint = "check the URL; if that archive is lost, pass --force"
+            self._unless_forced("this cluster shares another archive with its standby", hint)
+        if ledger.role != "standby" and (lacking := await self._lacking(source)):
+            hint = "promote the standby instead, or restore the archive; --force gives those writes up"
+            self._unless_forced(lacking, hint)
 
-    async def _is_owner_alive(self, source: Source) -> bool:
-        seen, following = Silence(0, 0), self._ledger.following
-        if following and following.archive == source.archive.id:
-            seen = Silence(following.written_ms, await self._ledger.time_ms() - following.heard_ms)
-        return await is_followed(source.archive, source.manifest, self._link.blocking, seen)
+    async def _lacking(self, source: Source) -> str:
+        """Says which stored cuts a cluster lacks that is no standby, if any."""
+        ledger, manifest, owner = self._ledger, source.manifest, source.manifest.cluster
+        if owner == ledger.cluster or is_former_owner(manifest, ledger.cluster, self._descent):
+            reached = last_order(self._last_cuts, (ledger.cluster, ledger.period))
+            if later := [cut for cut in self._last_cuts if cut.order > reached and self._is_after_copy(cut, source)]:
+                return f"this cluster lacks the writes that cluster {later[-1].keyspace.cluster} has archived since"
+            own = [cut for cut in self._last_cuts if cut.keyspace.active_period == (ledger.cluster, ledger.period)]
+            behind = await persistently(partial(self._link.why_behind, source, own))
+            return behind and f"this cluster is behind its archive: {behind}"
+        if family_of(owner) not in map(family_of, self._lineage):
+            return f"this cluster lacks the writes of cluster {owner}, which owns the archive"
+        if any(is_after_copy(cut.time_ms, manifest, self._descent) for cut in self._last_cuts):
+            return f"this cluster lacks the cuts that cluster {owner} has stored since this copy of it was begun"
+        return ""
+
+    def _is_after_copy(self, cut: Cut, source: Source) -> bool:
+        """A restore has already accounted for the cuts from before it."""
+        return not self._descent.began_ms or is_after_copy(cut.time_ms, source.manifest, self._descent)
 
     async def _mark(self) -> None:
         if (source := self._source) is None:
             return
-        claim, now_ms = Claim(source.archive, random.SystemRandom(), guest=True), await self._ledger.time_ms()
+        claim, cluster = Claim(source.archive, random.SystemRandom(), guest=True), self._ledger.cluster
+        now_ms = await self._ledger.time_ms()
 
         def mark() -> int:
             for _ in range(RACES_MAX):
                 if (newest := claim.read()) is None:
                     raise StoreError("the archive is gone")
-                is_own = newest.cluster == self._ledger.cluster
-                if not (self._force or is_own or self._is_as_checked(source, newest.checksum)):
-                    raise _still_archiving(newest.cluster)
+                if newest.cluster not in (cluster, source.manifest.cluster):
+                    raise _overtaken(newest.cluster)
+                if newest.cluster != cluster and not newest.released:
+                    self._require_failover(f"cluster {newest.cluster} is active again")
                 with suppress(AlreadyExists):
-                    return claim.take_over(self._ledger.cluster, now_ms)
+                    return claim.take_over(cluster, now_ms, after_ms=self._last_period())
             raise StoreError("another process keeps writing to the archive")
 
         try:
@@ -168,10 +224,23 @@ class Promotion:
             hint = "the promotion needs write access; --force promotes the cluster without it"
             self._unless_forced(f"cannot mark the archive, so no other site is fenced: {error}", hint)
 
-    def _is_as_checked(self, source: Source, checksum: str) -> bool:
-        """Blocks. A demoted owner's follower may still write for a moment, but nothing that matters."""
-        is_silent = bool(source.manifest.released) or source.archive.latest_ms() == self._written_ms
-        return checksum == source.manifest.checksum and is_silent
+    def _last_period(self) -> int:
+        applied = (cut.period for cut in self._ledger.cuts.values())
+        return max([self._ledger.period, *applied, *(cut.keyspace.period for cut in self._last_cuts)])
+
+    async def _open(self, checked: SiteView | None = None) -> None:
+        """Open the site if it is closed. `checked` is from before the checks that a restart would make void."""
+        link, source = self._link, self._source
+        if not (site := await persistently(link.cluster.site)).is_closed:
+            return
+        if checked and not site.has_leader_of(checked):
+            raise CommandFailed("UNAVAILABLE", "the meta leader has changed meanwhile", hint="repeat the command")
+        if source is not None:
+            with suppress(*_UNREADABLE) if self._force else nullcontext():
+                newest = await link.blocking(source.archive.intact_cluster)
+                if is_replaced(newest, self._ledger.cluster, await persistently(link.cluster.descent)):
+                    raise _overtaken(newest.cluster)
+        await link.cluster.open(site.ticket)
 
     # -- the last cuts
 
@@ -180,6 +249,10 @@ class Promotion:
         await self._displace(applier)
         try:
             await self._catch_up(applier)
+            async with applier.reporting():
+                await self._mark()
+            if self._marked_ms and not self._outcome.is_complete:  # the owner may have stored cuts until the mark
+                await self._catch_up(applier, is_marked=True)
             async with applier.reporting():
                 await self._seal()
         except Exception:
@@ -212,9 +285,10 @@ class Promotion:
         if ledger.role != "standby":
             raise CommandFailed("REFUSED", "another command is promoting the cluster", hint="see kvctl standby status")
 
-    async def _catch_up(self, applier: Applier) -> None:
+    async def _catch_up(self, applier: Applier, *, is_marked: bool = False) -> None:
+        """After the mark, the other site refuses clients. So only a part of a cut then stops the promotion."""
         ledger, source, problems = self._ledger, self._source, []
-        for _ in range(ROUNDS_MAX if source else 0):
+        for _ in range(0 if source is None else 1 if is_marked else ROUNDS_MAX):
             before, problems = applier.applied, await applier.round()
             if applier.applied == before:
                 break
@@ -226,10 +300,14 @@ class Promotion:
                 + "".join(f"; {one}" for one in problems[:3]),
                 hint="let kvctl standby follow finish, or delete those keyspaces to go on without them",
             )
+        cuts = self._outcome.cuts = {
+            name: ledger.cuts[row["number"]] for name, row in (await ledger.keyspaces()).items()
+        }
+        if is_marked:
+            return
         hint = "repeat the command, or pass --force to go on with the cuts that the standby has"
         for problem in problems:
-            self._unless_forced(f"the newest cuts are not all applied: {problem}", hint)
-        cuts = {name: ledger.cuts[row["number"]] for name, row in (await ledger.keyspaces()).items()}
+            self._unless_forced(f"the applier's round has failed: {problem}", hint)
         wanted = source.manifest.keyspaces if source else {}
         if missing := sorted({*wanted.values(), *(ledger.following.current_ms if ledger.following else ())} - {*cuts}):
             warn(f"left out, because the standby has no cut of them: {', '.join(missing[:20])}")
@@ -241,61 +319,57 @@ class Promotion:
                 self._unless_forced(f"the archive lacks the demoted site's last cut of {', '.join(short[:20])}", hint)
             self._outcome.is_complete = not short and not problems
         note_restoring([name for name, cut in cuts.items() if cut.restoring])
-        self._outcome.cuts = cuts
 
     # -- the cluster
 
     async def _seal(self) -> None:
-        """Mark the archive, prepare the shards, and take the role `promoting`."""
+        """Prepare the shards, and take the role `promoting`. A standby has marked the archive already."""
         ledger, cuts = self._ledger, self._outcome.cuts
-        await self._mark()
-        if ledger.role == "active":
-            await ledger.change(role="fenced")  # only a passive shard can skip revisions
-            await ledger.read()
-        seen = [{name: (cut.revision, cut.time_ms) for name, cut in cuts.items()}]
-        if ledger.role != "standby":
-            reached = await announce_role(ledger, self._link.session)
-            seen = [{name: (revision, ledger.since_ms) for name, revision in reached.items()}, await self._archived()]
+        if ledger.role == "standby":
+            reached = {name: (cut.revision, cut.time_ms) for name, cut in cuts.items()}
+        else:
+            await self._mark()
+            if ledger.role == "active":
+                await ledger.transit("fence")  # only a passive shard can skip revisions
+                await ledger.read()
+            revisions = await announce_role(ledger, self._link.session)
+            reached = {name: (revision, ledger.since_ms) for name, revision in revisions.items()}
         now_ms = await ledger.time_ms()
-        steps: dict[str, tuple[int, StartTimers | None]] = {
-            name: (
-                max(floor_above(*one[name], now_ms) for one in seen if name in one),
-                StartTimers(self._clock_ms(name) if name in cuts else None),
-            )
-            for name in seen[0]
-        }
+        floors = {name: floor_above(*seen, now_ms) for name, seen in reached.items()}
+        for cut in self._last_cuts:  # another site's revisions are above the clock's floor if its data was
+            if (name := cut.keyspace.name) in floors:
+                floors[name] = max(floors[name], floor_above(revision_of(cut), cut.time_ms, now_ms))
+        steps = {name: (floor, self._timers(name, now_ms)) for name, floor in floors.items()}
         self._outcome.revisions = await visit_shards(ledger, self._link.session, steps)
         current_ms = ledger.following.current_ms.values() if ledger.following else ()
-        await self._record_origin(self._marked_ms or max([now_ms, *current_ms]))
-        await ledger.change(role="promoting")
+        began_ms = self._marked_ms or max([now_ms, self._last_period() + 1, *current_ms])
+        await self._record_origin(began_ms)
+        await ledger.transit("seal", **(self._pairing(began_ms) if ledger.can_pair else {}))
 
-    def _clock_ms(self, name: str) -> int:
-        """TTLs have run for as long as the keyspace is known to have equalled its cut. An idle one gets no new cuts."""
-        cut, following = self._outcome.cuts[name], self._ledger.following
-        current_ms = following.current_ms.get(name, 0) if following else 0
-        return cut.clock_ms + max(0, current_ms - cut.time_ms)
+    def _pairing(self, period: int) -> dict[str, object]:
+        """A standby becomes a paired site. A restored cluster has no other site yet."""
+        following, read = self._ledger.following, self._source.archive.id if self._source else None
+        if following is not None:
+            return {"period": period, "archive": read or following.archive, "own": following.kept}
+        return {"period": period, "archive": read if self._ledger.paired else None}
 
-    async def _archived(self) -> dict[str, tuple[int, int]]:
-        """The highest revisions of the other sites, which are above the clock's floor only if their data was."""
-        with suppress(*_UNREADABLE):
-            if self._source is not None:
-                return await self._link.blocking(ArchiveView(self._source.archive.store).highest_revisions)
-        return {}
+    def _timers(self, name: str, now_ms: int) -> StartTimers:
+        """The whole age of the cut counts towards its TTLs."""
+        if (cut := self._outcome.cuts.get(name)) is None or cut.checksum == OWN:
+            return StartTimers(None)
+        current_ms = self._ledger.following.current_ms.get(name, 0) if self._ledger.following else 0
+        return StartTimers(cut.clock_ms + max(0, max(now_ms, current_ms) - cut.time_ms))
 
     async def _record_origin(self, began_ms: int) -> None:
         """From now on, only a later promotion fences the cluster, and its follower may mark the archive."""
         ledger, origin = self._ledger, self._lineage[0] if self._lineage else self._ledger.cluster
         clusters = sorted({cut.cluster for cut in self._outcome.cuts.values()} - {ledger.cluster})
-        origins = [
-            {"cluster": one, "began_ms": began_ms, "promoted": True} for one in dict.fromkeys([origin, *clusters])
-        ]
+        fields = {"began_ms": began_ms, "promoted": True, "source": "" if self._marked_ms else UNMARKED}
+        origins = [{"cluster": one, **fields} for one in dict.fromkeys([origin, *clusters])]
         await patiently(
             partial(ledger.rest.change, "POST", "/v1/ancestors", {"clusters": clusters, "origins": origins})
         )
 
 
-def _still_archiving(owner: str) -> CommandFailed:
-    hint = (
-        "run kvctl standby demote there first; --force makes that cluster refuse clients, and loses its latest writes"
-    )
-    return CommandFailed("REFUSED", f"cluster {owner} is still being archived", hint=hint)
+def _overtaken(owner: str) -> CommandFailed:
+    return CommandFailed("REFUSED", f"cluster {owner} was promoted meanwhile", hint="see kvctl standby status there")

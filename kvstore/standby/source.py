@@ -2,11 +2,13 @@
 
 Invariant: increments are used only if they link to the very cut that the keyspace has, and include any that it has
            begun. Otherwise the keyspace is loaded again.
-Invariant: a standby never goes back to an earlier cut of a series, as an older copy of the archive would offer.
+Invariant: a keyspace never goes back: neither to an earlier cut of its series, as an older copy of the archive would
+           offer, nor to a series of an earlier period.
 """
 
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
+from functools import cached_property
 from typing import NamedTuple
 
 from kvstore.archive import cuts
@@ -15,9 +17,11 @@ from kvstore.archive.cuts import ClusterManifest, Cut, IdleRecord
 from kvstore.archive.histories import history_at
 from kvstore.archive.location import read_histories
 from kvstore.archive.ownership import current_histories, is_related
+from kvstore.archive.retention import DELETED
+from kvstore.archive.view import revision_of
 from kvstore.backup.frames import BackupDamaged
 from kvstore.backup.store import Store
-from kvstore.base.site import AppliedCut
+from kvstore.base.site import OWN, AppliedCut
 from kvstore.remote.failure import CommandFailed
 
 
@@ -30,7 +34,7 @@ class Step(NamedTuple):
         return self.chain[0].kind == "base"
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(frozen=True)
 class Source:
     """One history of an archive, with the newest manifest and idle record at the time of `open`."""
 
@@ -68,8 +72,34 @@ class Source:
         }
         return cls(archive, manifest, archive.idle_record(), branches)
 
-    def later_branch(self, written_ms: int) -> str:
-        """The id of one that was written after that time, if there is any."""
+    def is_outdated(self) -> bool:
+        """Whether there is a later manifest or idle record. That costs two listings."""
+        store = self.archive.store
+        known = [cuts.cut_name(cuts.CLUSTER, self.manifest.number)], [cuts.idle_name(self.idle)] if self.idle else []
+        return (store.list(f"cuts/{cuts.CLUSTER}/", known[0][0]), store.list("idle/")[-1:]) != known
+
+    def last_cuts(self) -> list[Cut]:
+        """The newest intact base or increment of each series, oldest first. It reads every series."""
+        return sorted(self.archive.last_cuts(), key=lambda cut: cut.order)
+
+    @cached_property
+    def _former_series(self) -> dict[str, str]:
+        return {cut.keyspace.name: cut.keyspace.series for cut in self.last_cuts()}
+
+    def series_for(self, name: str, listed: str) -> str:
+        """The series with the keyspace's newest cut. Until a new period has a base, that is a former period's."""
+        if self.archive.series(listed).numbers:
+            return listed
+        former = self._former_series.get(name)
+        return listed if former is None or self.is_deleted(former) else former
+
+    def is_deleted(self, series: str) -> bool:
+        head = self.archive.newest(self.archive.series(series))
+        return head is not None and head.kind == "end" and head.reason == DELETED
+
+    def later_branch(self) -> str:
+        """The id of one that was written after this history, if there is any."""
+        written_ms = self.archive.latest_ms() if self.branches else 0
         return next((name for name, one in self.branches.items() if one.latest_ms() > written_ms), "")
 
     def require_whole_cluster(self) -> None:
@@ -79,9 +109,6 @@ class Source:
             raise CommandFailed("REFUSED", message, hint="a standby needs a follower without that option")
         if self.manifest.format < cuts.LINEAGE_FORMAT:
             raise CommandFailed("REFUSED", "the archive does not list its keyspaces", hint="upgrade the active site")
-
-    def has_cut(self, series: str) -> bool:
-        return bool(self.archive.series(series).numbers)
 
     def current_ms(self, applied: AppliedCut) -> int:
         """When the keyspace was last known to equal that cut."""
@@ -99,30 +126,40 @@ class Source:
         return applied.checksum == checksum or applied.number > number
 
     def step(self, series_id: str, applied: AppliedCut | None, *, may_skip_base: bool = True) -> Step | None:
-        """None if the keyspace has the series' newest cut, or if there is none yet."""
+        """None if the keyspace has the series' newest cut or a later state, or if there is no cut yet."""
         archive = self.archive
-        if applied and (not applied.checksum or (applied.archive, applied.series) != (archive.id, series_id)):
-            applied = None
-        if applied and applied.is_whole and not self._may_have_more(applied):
-            return None
         series = archive.series(series_id)
         head = self._head(series)
+        if applied and applied.checksum == OWN and applied.series == series_id:
+            return None
+        if applied and (applied.archive, applied.series) != (archive.id, series_id):
+            if head and applied.series == series_id and revision_of(head) < applied.revision:
+                raise BackupDamaged("the archive's newest cut is older than the one that the standby has")
+            if head and applied.archive == archive.id and head.order < (applied.period, applied.time_ms):
+                return None
+            applied = None
+        if applied and not applied.checksum:
+            applied = None
         if head and applied and head.number < applied.number:
             raise BackupDamaged(f"{cuts.cut_name(series_id, applied.number)} is missing, although it has been applied")
         if head is None or (applied and applied.is_whole and head.checksum == applied.checksum):
             if (number := self._seen(series_id)[0]) > series.last:
                 raise BackupDamaged(f"{cuts.cut_name(series_id, number)} is missing")
             return None
+        if applied and revision_of(head) < applied.revision:
+            raise BackupDamaged(f"{cuts.cut_name(series_id, head.number)} lacks writes that the standby has")
         increments = self._increments(series, applied, head) if applied and may_skip_base else ()
         return Step(head, increments or archive.chain(series, head.number))
 
-    def _may_have_more(self, applied: AppliedCut) -> bool:
-        """An idle keyspace costs one short listing."""
-        series = applied.series
-        if self._seen(series)[0] > applied.number or (
-            series in self.manifest.released and not self.is_last(series, applied)
-        ):
+    def may_have_more(self, series: str, applied: AppliedCut | None, *, trusts_record: bool) -> bool:
+        """It costs one short listing, or none if the idle record is trusted, and calls the keyspace idle."""
+        if applied is None or not applied.is_whole or (applied.archive, applied.series) != (self.archive.id, series):
             return True
+        number, until_ms = self._seen(series)
+        if number > applied.number or (series in self.manifest.released and not self.is_last(series, applied)):
+            return True
+        if trusts_record and number == applied.number and until_ms > applied.time_ms:
+            return False
         return bool(self.archive.store.list(f"cuts/{series}/", cuts.cut_name(series, applied.number + 1)))
 
     def _head(self, series: Series) -> Cut | None:

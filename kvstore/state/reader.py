@@ -1,6 +1,7 @@
 """Executes a frame of reads on a shard's applied state.
 
 Invariant: no read returns current data under an exclusive lock: its transaction may be visible in another shard.
+Invariant: a passive shard answers only the checks of a cut. The node that admitted a read may not know of a demotion.
 Invariant: a frame stops within one step of loading more than a reply can hold. History blocks and etcd reads have
            smaller budgets of their own.
 """
@@ -38,6 +39,7 @@ from kvstore.state.history import History
 from kvstore.state.large_delete import holds_read
 from kvstore.state.lease_reads import read_leases
 from kvstore.state.locks import LOCKED
+from kvstore.state.mirror import NOT_ACTIVE
 from kvstore.state.past_scan import scan_at
 from kvstore.state.pins import PIN_LOST, keeps_cut
 from kvstore.state.reads import read_page, scan_result
@@ -63,6 +65,8 @@ def read(
 
     Raises DamagedRecord, or TooLarge, on which clients of all versions divide the frame.
     """
+    if executor.is_passive and not all(type(one) is ReadPin for one in operations):
+        return [NOT_ACTIVE] * len(operations)
     if executor.deletion is not None:
         held = [holds_read(executor, executor.deletion, one) for one in operations]
         free = [one for one, waits in zip(operations, held, strict=True) if not waits]

@@ -6,7 +6,7 @@ from typing import Any
 from kvstore.base.documents import Event
 from kvstore.base.errors import Compacted, KVError, NotFound, Unavailable
 from kvstore.base.shards import ShardDescriptor, keyspace_prefix
-from kvstore.base.site import Site
+from kvstore.base.site import Site, refusal
 from kvstore.meta.desired_state import check_name, checked_setting
 from kvstore.meta.policy import Tenant
 from kvstore.meta.policy_edits import settings_of
@@ -254,7 +254,23 @@ class FakeSites:
         self.site = Site()
         self.rows: list[dict[str, Any]] = []
 
+    is_closed = False
+
+    @property
+    def serves(self) -> bool:
+        return self.site.role == "active"
+
+    def require_serving(self) -> None:
+        if not self.serves:
+            raise refusal(self.site.role)
+
+    def require_informed(self) -> None:
+        pass
+
     def on_inactive(self, callback: Any) -> None:
+        pass
+
+    async def open(self, ticket: str) -> None:
         pass
 
     async def describe(self) -> dict[str, Any]:

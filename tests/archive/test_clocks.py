@@ -45,7 +45,7 @@ async def test_a_jump_forward_expires_nothing_until_the_retention_has_really_pas
         for _ in range(15):
             await world.cut(follower, 240)
         await world.cut(follower, 0, a=str(hour))
-        await follower.maintain()
+        await follower.history.maintain()
         if hour < 23:
             assert (world.contents(before)["a"], world.contents(before, "old")) == ("2", {"k": "only copy"})
     assert {span.keyspace.name for span in world.archive.spans()} == {"shop"}
@@ -77,7 +77,7 @@ async def test_cuts_have_true_times_again_once_a_clock_that_was_ahead_is_correct
         await asyncio.sleep(100)
         world.skew_ms = 0
         if first == "a cut on request":
-            await world.follower().cut()
+            await world.guest().cut()
         elif first == "a restarted follower":
             await stack.aclose()
             await stack.enter_async_context(running(follower := world.follower()))
@@ -130,7 +130,7 @@ async def test_a_clock_that_keeps_jumping_starts_a_bounded_number_of_histories(w
         await world.cut(follower, a=str(number))
     assert len(histories_in(world.store)) == claim.HISTORIES_MAX
     with pytest.raises(Refused, match="--at cannot select them"):
-        await world.follower().cut()
+        await world.guest().cut()
     enter(world, f"first-{claim.HISTORIES_MAX - 1}")
     assert world.contents()["a"] == str(number)
 
@@ -142,7 +142,7 @@ async def test_the_time_of_a_cut_on_request_never_restores_later_writes(world, s
         await asyncio.sleep(10)
         world.skew_ms = -step_ms
         world.shop.put(a="before")
-        await (guest := world.follower()).cut()
+        await (guest := world.guest()).cut()
         world.shop.put(a="after")
         await asyncio.sleep(10)
     enter(world, list(histories_in(world.store))[-1])

@@ -112,7 +112,7 @@ async def test_a_killed_follower_is_continued(world, point):
     world.check()
     follower = await world.started()
     await world.cut(follower, 61, a="3")
-    await follower.maintain()
+    await follower.history.maintain()
     assert world.kinds() == ["base", "increment", "increment"]
     assert world.contents() == {"a": "3", "z": "2"}
     assert (len(world.shop.live_pins()), world.check()) == (1, 0)
@@ -166,13 +166,13 @@ async def test_a_paused_follower_cannot_write_into_pruned_numbers(world):
     await world.cut(follower, a="2")
     await world.cut(follower, a="3")
     await asyncio.sleep(2)
-    await follower.maintain()
+    await follower.history.maintain()
     assert world.archive.series(world.shop.info.series).floor > 2
     resume.set()
     with pytest.raises(Superseded):
         await late
     assert (world.contents()["a"], len(world.archive.spans())) == ("3", 1)
-    await follower.maintain()
+    await follower.history.maintain()
     assert cuts.cut_name(world.shop.info.series, 2) not in world.store.files
     assert world.check() == 0
 
@@ -349,13 +349,13 @@ async def test_killed_retention_damages_nothing_and_is_finished(world, point):
     await asyncio.sleep(41)
     revive = kill_at(world, point)
     with pytest.raises(Killed):
-        await follower.maintain()
+        await follower.history.maintain()
     revive()
     world.check()
     assert world.contents() == {"a": "2", "z": "1"}
     follower = await world.started(retain=400, increments_max=2)
     await world.cut(follower, a="3")
-    await follower.maintain()
+    await follower.history.maintain()
     assert (world.contents()["a"], world.check()) == ("3", 0)
 
 
@@ -371,12 +371,12 @@ async def test_pruning_spares_a_cut_in_progress(world):
 async def test_a_base_with_a_missing_piece_replaces_no_chain(world):
     follower = await world.started(increments_max=1)
     await world.cut(follower, a="2")
-    await follower.maintain()
+    await follower.history.maintain()
     del world.store.files[world.archive.resolve("shop")[0].pieces[0].file]
     pruned = retention.prune(world.archive, world.wall_ms())
     assert (pruned.cuts, len(pruned.problems)) == (0, 1)
     await world.cut(follower, a="3")
-    await follower.maintain()
+    await follower.history.maintain()
     await world.cut(follower)
     assert world.kinds() == ["base", "increment", "increment", "base"], "the failed merge asked for a base"
     intact, _ = world.archive.spans()

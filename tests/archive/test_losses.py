@@ -31,12 +31,12 @@ async def history(*, encrypted):
     follower, truth = await world.started(increments_max=2, retain=80), {}
     for number in range(9):
         if number == 7:
-            (base,) = await world.follower().cut(base=True)
+            (base,) = await world.guest().cut(base=True)
             truth[base.time_ms] = truth[max(truth)]
         time_ms = await world.cut(follower, a=str(number), z=str(number)) - 100
         truth[time_ms] = {"a": str(number), "z": str(number)}
         if number in (1, 4):
-            await follower.maintain()
+            await follower.history.maintain()
     return world, follower, truth
 
 
@@ -116,7 +116,7 @@ async def test_a_recorded_loss_is_a_gap_and_the_age_is_that_of_the_last_intact_c
     name = world.archive.cut(world.shop.info.series, 3).pieces[0].file
     del world.store.files[name]
     assert follower.ages()[1] < 1
-    await follower.check()
+    await follower.history.check()
     assert 60 < follower.ages()[1] < 61
     await world.cut(follower)
     assert follower.ages()[1] < 1

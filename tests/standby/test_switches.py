@@ -1,7 +1,6 @@
 """Planned switches, failovers and the way back, as the manual has them."""
 
 import secrets
-import shutil
 import threading
 import time
 import urllib.error
@@ -11,7 +10,6 @@ from unittest.mock import ANY, Mock
 
 import pytest
 
-from kvstore.admin.archives import ArchiveAdmin
 from kvstore.admin.sites import SiteAdmin
 from kvstore.base.errors import KVError, Unavailable
 from kvstore.client import SyncClient
@@ -83,13 +81,14 @@ def test_a_failover_keeps_a_cut_and_the_old_site_is_fenced_and_returns_as_the_st
     cuts, follower, applier = old.cut(), old.archive_follow(), new.standby_follow()
     new.await_cuts(cuts)
     eventually(lambda: "following" in Path("a.log").read_text())
-    assert "still being archived" in new.refusal("promote")
     end(follower)
+    assert "was not demoted" in new.refusal("promote")
+    assert "was not demoted" in new.refusal("promote", "--force")
     archived = old.contents()
     with old.client() as kv:
         unarchived = kv.put("lost", "2")
 
-    assert not new.promote()["complete"]
+    assert not new.promote("--failover")["complete"]
     assert (applier.wait(30), new.contents()) == (0, archived)
     with new.client() as kv:
         assert kv.put("later", "3") > unarchived
@@ -100,9 +99,11 @@ def test_a_failover_keeps_a_cut_and_the_old_site_is_fenced_and_returns_as_the_st
     old.await_role("fenced")
     assert b"not_active" in http(old.cluster.endpoints[0], "/v1/kv/default/lost")[1]
     assert "another cluster was promoted" in old("doctor", exit_code=None).stdout
-    assert "lacks the writes of cluster" in old.refusal("promote")
+    assert not old.status()["promotable"]
+    assert "was not demoted" in old.refusal("promote")
     new.archive_follow()
     cuts = new.cut()
+    assert "lacks the writes that cluster" in old.refusal("promote", "--failover")
     old("backup", "unarchived")
     assert old.status()["role"] == "fenced"  # only a command gives its writes up
     assert "in no archive" in old("standby", "demote", "arc").stderr
@@ -150,8 +151,10 @@ def test_a_restored_cluster_is_promoted_and_a_stranger_is_not(site):  # noqa: F8
     new("restore", "arc")
     follower = old.archive_follow()
     eventually(lambda: "following" in Path("a.log").read_text())
-    assert "still being archived" in new.refusal("promote")
-    new.promote("--force")
+    assert "was not demoted" in new.refusal("promote")
+    assert "may still be serving" in new.ctl.error("archive", "follow", "arc", exit_code=1)
+    new.promote("--failover")
+    assert not new.status()["paired"]  # it has no standby
     old.await_role("fenced")
     new("put", "key", "2")
     assert new.cut()
@@ -160,8 +163,8 @@ def test_a_restored_cluster_is_promoted_and_a_stranger_is_not(site):  # noqa: F8
 
 
 @pytest.mark.parametrize("is_demoted", [False, True])
-def test_a_restored_cluster_is_promoted_only_with_the_newest_cuts(site, is_demoted, monkeypatch):  # noqa: F811
-    monkeypatch.setattr("kvstore.archive.location.SILENCE_MS_MAX", 0)  # no follower runs
+def test_a_restored_cluster_is_promoted_only_with_the_newest_cuts(site, is_demoted):  # noqa: F811
+    options = () if is_demoted else ("--failover",)
     old, early, late = site("a"), site("b"), site("c")
     old("put", "key", "1")
     old.cut()
@@ -170,9 +173,9 @@ def test_a_restored_cluster_is_promoted_only_with_the_newest_cuts(site, is_demot
     old.cut()
     if is_demoted:
         old.demote()
-    assert "lacks the cuts" in early.refusal("promote")
+    assert "lacks the cuts" in early.refusal("promote", *options)
     late("restore", "arc")
-    late.promote()
+    late.promote(*options)
     assert late.contents()["default"][b"key"][0] == b"2"
 
 
@@ -229,7 +232,7 @@ def test_clients_that_list_both_sites_reach_the_active_one(site):  # noqa: F811
         return [(http(one.cluster.endpoints[0], "/readyz?active=true")[0] == 200, etcd(one)) for one in (old, new)]
 
     assert serving() == [(True, True), (False, False)]
-    assert "standby or was demoted" in new.ctl.error("get", "key", "--timeout", "1", exit_code=1)
+    assert "is not active" in new.ctl.error("get", "key", "--timeout", "1", exit_code=1)
     assert "between two cuts" in new.ctl.error("backup", "copy", exit_code=1)
     old.cut()
     with SyncClient(both, token=ROOT, timeout=3) as running:
@@ -267,22 +270,6 @@ def test_a_switch_through_an_encrypted_bucket(site, s3_url, monkeypatch, trait):
     assert new("get", "key").stdout.strip() == "2"
 
 
-def test_a_promotion_measures_the_silence_by_the_standbys_clock_alone(site, monkeypatch):  # noqa: F811
-    old, new = site("a"), site("b")
-    cuts, follower = old.cut(), old.archive_follow()
-    eventually(lambda: "following" in Path("a.log").read_text())
-    clock = ArchiveAdmin.time_ms
-    monkeypatch.setattr(
-        ArchiveAdmin, "time_ms", lambda self: clock(self) + 100_000 * (self is new.cluster.nodes["n1"].admin.archives)
-    )
-    new.standby_follow()
-    new.await_cuts(cuts)
-    assert "still being archived" in new.refusal("promote")
-    end(follower)
-    eventually(lambda: time.time() + 100 - new.status()["following"]["heard_ms"] / 1_000 > 5)
-    assert "to see whether" not in new("standby", "promote", "arc").stderr  # the applier has seen enough
-
-
 def test_a_promotion_that_misses_the_archive_fences_the_old_site_once_the_archive_is_back(site):  # noqa: F811
     old, new = site("a"), site("b")
     old("put", "owner", "old")
@@ -291,10 +278,14 @@ def test_a_promotion_that_misses_the_archive_fences_the_old_site_once_the_archiv
     new.await_cuts(old.cut())
     end(follower)
     Path("arc").rename("away")
-    new.promote("--force")
+    assert "cannot read the archive" in new.refusal("promote", "--failover")
+    assert "does not show that the other site was demoted" in new.refusal("promote", "--force")
+    new.promote("--failover", "--force")
     assert service.wait(30) == 0
     new("put", "key", "new")
     Path("away").rename("arc")
+    old("put", "owner", "still")
+    old.cut()
     new.archive_follow()
     eventually(lambda: "key" in (contents() or {}), seconds=60)
 
@@ -307,29 +298,23 @@ def test_a_promotion_that_misses_the_archive_fences_the_old_site_once_the_archiv
     assert old("get", "key").stdout.strip() == "new"
 
 
-@pytest.mark.parametrize("is_removed", [False, True])
-def test_a_site_with_a_separate_history_is_promoted_only_with_the_other_sites_writes(site, is_removed):  # noqa: F811
+def test_a_site_is_promoted_only_with_the_writes_of_a_copy_that_has_a_separate_history(site):  # noqa: F811
     old, new = site("a"), site("b")
     old("put", "key", "old")
-    lost = old.archive_follow()
-    eventually(contents)
-    end(lost)
+    old.cut()
     new("restore", "arc")
-    new("put", "key", "new")
-    new.archive_follow()
-    eventually(lambda: contents()["key"][0] == "new", seconds=60)
-    returned = old.archive_follow()
-    eventually(lambda: Path("a.log").read_text().count("following") == 2)
     old.demote()
-    end(returned)
+    new("put", "key", "new")
+    adopter = new.start("archive", "follow", "arc", "--adopt", "--interval", "0.3")
+    eventually(lambda: "stored base" in Path("b.log").read_text(), seconds=60)
+    end(adopter)
     new.demote()
 
-    assert "in history main, which has later cuts" in old.refusal("promote")
-    if is_removed:
-        shutil.rmtree("arc/histories")
-    old.standby_follow(*([] if is_removed else ["--history", "main"]))
+    (history,) = (path.name for path in Path("arc/histories").iterdir())
+    assert f"in history {history}, which has later cuts" in old.refusal("promote")
+    old.standby_follow("--history", history)
     eventually(lambda: (old.status()["following"] or {}).get("archive"))
-    assert old.promote()["complete"]
+    assert old.promote("--history", history)["complete"]
     assert old("get", "key").stdout.strip() == "new"
 
 
@@ -362,8 +347,8 @@ def test_an_unreadable_related_history_stops_only_an_unforced_promotion(site, mo
     new.standby_follow()
     new.await_cuts(old.cut())
     monkeypatch.setattr(Source, "later_branch", Mock(side_effect=OSError("Input/output error")))
-    assert "cannot read the archive's other histories" in new.refusal("promote")
-    new.promote("--force")
+    assert "cannot read the archive's other histories" in new.refusal("promote", "--failover")
+    new.promote("--failover", "--force")
     assert new("get", "key").stdout.strip() == "old"
 
 
@@ -390,7 +375,7 @@ def test_a_promoted_site_is_rewound_to_a_cut_of_the_lost_one(site):  # noqa: F81
     old("put", "key", "bad")
     new.standby_follow()
     new.await_cuts(old.cut())
-    new.promote("--force")
+    new.promote("--failover")
     new.cut()
     new("rewind", "--all", "--to", at, "--from", "arc", "--yes")
     assert new("get", "key").stdout.strip() == "good"

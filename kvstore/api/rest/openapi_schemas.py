@@ -11,7 +11,7 @@ from kvstore.api.rest.txn_document import NUMBERS, OPERATORS
 from kvstore.base.errors import REASONS, Code, Retry
 from kvstore.base.limits import LONG_KEY_BYTES_MAX, TTL_MS_MAX, TXN_OPERATIONS_MAX, Limits
 from kvstore.base.policy_document import CredentialUpdate, NewCredential, PolicyDocument, Rotation
-from kvstore.base.site import SiteChange
+from kvstore.base.site import Opening, SiteChange
 from kvstore.meta.archives import ArchiveReport, RestoredFrom
 from kvstore.meta.desired_state import FACTOR_PREFIX
 from kvstore.meta.settings import Thresholds
@@ -80,7 +80,7 @@ def schemas(limits: Limits) -> Json:
         **_lease_schemas(),
         **_workflow_schemas(),
         **_struct_schemas(
-            NewCredential, CredentialUpdate, Rotation, PolicyDocument, ArchiveReport, RestoredFrom, SiteChange
+            NewCredential, CredentialUpdate, Rotation, PolicyDocument, ArchiveReport, RestoredFrom, SiteChange, Opening
         ),
         **administrative_schemas(),
         "SettingChanges": _setting_changes(),

@@ -8,13 +8,14 @@ from kvstore.api.http.encoding import bytes_field, document
 from kvstore.api.http.identity import principal_of
 from kvstore.api.rest.arguments import decode_name, query_of, segment_of, timeout_of
 from kvstore.base.errors import Invalid
-from kvstore.base.limits import Limits
-from kvstore.base.site import SiteChange
+from kvstore.base.limits import KIB, Limits
+from kvstore.base.site import Opening, SiteChange
 from kvstore.operations.mirror import Mirror
 from kvstore.service import shown
 from kvstore.service.protocol import Sites
 
 _decode_change = msgspec.json.Decoder(SiteChange).decode
+_decode_opening = msgspec.json.Decoder(Opening).decode
 _decode_mirror = msgspec.msgpack.Decoder(Mirror).decode
 
 
@@ -36,6 +37,12 @@ class StandbyEndpoint:
         if not (change := await self._read_change(request)).is_report:
             raise Invalid("a report has only following and cuts; use PATCH for other changes")
         return document(request, await self._sites.change(change))
+
+    async def open(self, request: web.Request) -> web.Response:
+        query_of(request, frozenset())
+        body = await self._bodies.read(request, KIB, "body")
+        await self._sites.open(decode_json(_decode_opening, body, "body").ticket)
+        return await self.status(request)
 
     async def _read_change(self, request: web.Request) -> SiteChange:
         query_of(request, frozenset())

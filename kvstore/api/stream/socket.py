@@ -92,13 +92,13 @@ class StreamEndpoint:
 
     def _dismiss_clients(self, sites: Sites) -> None:
         for connection in [one for one, needs_active in self._open.items() if needs_active]:
-            connection.session.deny(refusal(sites.site))
+            connection.session.deny(refusal(sites.site.role))
 
     async def handle(self, request: web.Request) -> web.StreamResponse:
         """A client keeps to the first cluster that welcomes it. So one that is not active welcomes none."""
         needs_active = not caller_of(request).peer and request.headers.get(KEYSPACE_HEADER) != LOCK_KEYSPACE
-        if needs_active and self._sites is not None and self._sites.site.role != "active":
-            raise refusal(self._sites.site)
+        if needs_active and self._sites is not None:
+            self._sites.require_serving()
         if not caller_of(request).peer and not claim_share(request, request.headers.get(KEYSPACE_HEADER, "")[:200]):
             raise ShareExceeded(OVER_SHARE)
         socket: web.WebSocketResponse = web.WebSocketResponse(

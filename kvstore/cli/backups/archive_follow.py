@@ -5,24 +5,35 @@ import logging
 import random
 import signal
 import threading
-from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Iterator
+from collections.abc import AsyncIterator, Callable, Iterator
 from contextlib import AsyncExitStack, ExitStack, asynccontextmanager, contextmanager, suppress
 from dataclasses import replace
-from typing import Any
+from functools import partial
 
 import click
 
 from kvstore.archive.claim import Superseded
-from kvstore.archive.follower import Follower, Options
-from kvstore.archive.ownership import ForeignArchive, Inactive, NotAnArchive, NotContinued, OwnerSeen, Refused, Replaced
+from kvstore.archive.follower import Follower
+from kvstore.archive.guest import Guest
+from kvstore.archive.ownership import (
+    Behind,
+    ForeignArchive,
+    Gone,
+    NotAnArchive,
+    NotContinued,
+    NotPromoted,
+    Refused,
+    Replaced,
+)
 from kvstore.archive.rekey import keys_in_use
+from kvstore.archive.setup import Options, Setup
 from kvstore.backup.fetch import Advance
-from kvstore.backup.store import EncryptedStore, Store, StoreError
+from kvstore.backup.store import EncryptedStore, StoreError
+from kvstore.base import documents
 from kvstore.base.clock import SystemClock
 from kvstore.base.errors import Forbidden, KVError, NotFound
 from kvstore.base.ids import DEFAULT_KEYSPACE_NAME
 from kvstore.base.limits import MIB
-from kvstore.base.tasks import Tasks
 from kvstore.base.text import counted
 from kvstore.base.times import format_ms
 from kvstore.cli.backups.archive_log import log_lines, logger
@@ -35,27 +46,27 @@ from kvstore.cli.progress import ProgressLine
 from kvstore.cli.render import note, print_json, warn
 from kvstore.cli.target import NumberRange, Target, kvctl_command
 from kvstore.remote import failure
-from kvstore.remote.archive_reports import register, report_ages
+from kvstore.remote.archive_reports import location_of, register
 from kvstore.remote.failure import CommandFailed
-from kvstore.remote.rest import Rest
 from kvstore.remote.rest_cluster import RestCluster
 from kvstore.restore.source import note_restoring
-from kvstore.standby.demotion import give_way
-from kvstore.standby.ledger import Ledger
+from kvstore.standby.ledger import Ledger, patiently
+from kvstore.standby.link import Link
+from kvstore.standby.service import Service
 from kvstore.system.core_dumps import disable_core_dumps
 from kvstore.system.threads import in_daemon_thread
 
 INTERVAL_SECONDS_MIN = 0.01
 INTERVAL_SECONDS_MAX = 86_400.0
-LAST_CUT_SECONDS = 20.0  # service managers allow 30 s before they kill
-STOP_SECONDS = 5.0  # for releasing pins and discarding uploads; being killed is safe too
-ROLE_POLL_SECONDS = 0.5
 _REFUSAL_HINTS = {
     NotAnArchive: "choose an empty directory or prefix",
     ForeignArchive: "if this cluster replaces that one, run kvctl restore first; otherwise choose another location, "
     "or start a separate history with kvctl archive follow --adopt",
-    OwnerSeen: "a rehearsal needs its own location; if this cluster replaces that one, run kvctl standby promote, or "
-    "start a separate history with kvctl archive follow --adopt",
+    NotPromoted: "a rehearsal needs its own location; if this cluster replaces that one, run kvctl standby promote "
+    "--failover, or start a separate history with kvctl archive follow --adopt",
+    Gone: "mount its volume, or check the URL; to begin a new archive there, run kvctl archive forget URL first",
+    Behind: "fail over to the standby, or restore the archive; to give those writes up, run kvctl standby promote URL "
+    "--force here",
     Replaced: "stop this cluster's clients; kvctl standby demote makes it refuse them",
     NotContinued: "if this cluster replaces that one, start kvctl archive follow first; a copy for testing needs its "
     "own location",
@@ -109,16 +120,17 @@ async def follow(
     """Archive every keyspace to URL until stopped, and then take a last cut.
 
     URL is a directory or s3://BUCKET/PREFIX. It is either empty, or an archive of this cluster or of one that it was
-    recovered or restored from, which is continued unless it was written to since. An earlier follower of this cluster
+    recovered from. A restored cluster takes one over with kvctl standby promote. An earlier follower of this cluster
     stops. This needs the admin role; with --only, a read grant on the whole keyspace is enough.
     """
     if target.keyspace != DEFAULT_KEYSPACE_NAME and not only and not target.json:
         note("--keyspace does not limit this command, which covers all keyspaces; use --only to select some")
     with log_lines():
         options = replace(options_of(interval, retain, rate), only=tuple(dict.fromkeys(only)), adopt=adopt)
+        await await_nodes(target)
         stop = stop_signals()
-        async with open_follower(target, url, options, storage, monitored=True) as (follower, rest, _):
-            await Shift(follower, rest, url, interval).run(stop)
+        async with open_link(target, url, options, storage, monitored=True) as (link, setup):
+            await Service(link, Follower(setup), applies=False).run(stop)
         logger.info("stopped")
 
 
@@ -141,105 +153,16 @@ def stop_signals() -> asyncio.Event:
     return stop
 
 
-class Shift:
-    """Runs a follower whenever its cluster is active, and `meanwhile` otherwise. That returns once it is active."""
-
-    def __init__(
-        self,
-        follower: Follower,
-        rest: Rest,
-        url: str,
-        interval: float,
-        meanwhile: Callable[[], Awaitable[None]] | None = None,
-    ) -> None:
-        self._follower = follower
-        self._rest = rest
-        self._url = url
-        self._interval = interval
-        self._meanwhile = meanwhile or self._await_promotion
-        self._is_waiting = False
-
-    async def run(self, stop: asyncio.Event) -> None:
-        await until_stopped(stop, self._alternate())
-        stop.clear()
-        if not self._is_waiting:
-            with suppress(Inactive):
-                await _last_cut(self._follower, stop)
-
-    async def _alternate(self) -> None:
-        is_first = True
-        while True:
-            try:
-                if is_first:  # a mistake in the options must fail at once; later, `run` repeats what may pass
-                    is_first = False
-                    await self._follower.start()
-                await self._follow()
-            except Replaced as mark:
-                self._is_waiting = True
-                await self._give_way(mark)
-            except Inactive as error:
-                self._is_waiting = True
-                logger.info("%s until it is promoted", error)
-                await self._meanwhile()
-            self._is_waiting = False
-
-    async def _follow(self) -> None:
-        follower, tasks = self._follower, Tasks()
-        logger.info("following every %g s into %s", self._interval, self._url)
+async def await_nodes(target: Target) -> None:
+    """A service manager may start the follower first, and a paired site is closed until that has reached it."""
+    async with target.rest() as rest:
         try:
-            tasks.spawn(report_ages(self._rest, self._url, self._interval, follower.ages, follower.standing))
-            await follower.run()
-        finally:
-            await tasks.close()
-
-    async def _give_way(self, mark: Replaced) -> None:
-        try:
-            async with self._rest.session() as session:
-                await give_way(Ledger(self._rest), session, mark.newest)
-        except (CommandFailed, KVError) as error:
-            if (error.code if isinstance(error, CommandFailed) else error.code.name) in ("FORBIDDEN", "REFUSED"):
-                message = f"{mark}, but this cluster cannot be made to refuse clients: {error.message}"
-                raise CommandFailed("REFUSED", message, hint="stop its clients, and then its nodes") from None
-            logger.warning("%s; fencing this cluster has failed, and will be retried: %s", mark, error.message)
-            await asyncio.sleep(ROLE_POLL_SECONDS)
-
-    async def _await_promotion(self) -> None:
-        while True:
-            await asyncio.sleep(ROLE_POLL_SECONDS)
-            with suppress(CommandFailed):
-                if "role" not in await self._rest.routes():
-                    return
-
-
-async def _last_cut(follower: Follower, stop: asyncio.Event) -> None:
-    """Raises CommandFailed unless the archive then holds every write that was acknowledged before the stop."""
-    hint = "the latest writes may not be in the archive; kvctl archive cut stores them"
-    if follower.is_started:
-        logger.info("taking a last cut; a second signal skips it")
-        now = asyncio.get_running_loop().time
-        deadline = now() + LAST_CUT_SECONDS
-        if await until_stopped(stop, follower.catch_up(), LAST_CUT_SECONDS):
-            if await until_stopped(stop, follower.repair(), deadline - now()):
-                return
-            if damage := follower.damage():
-                raise CommandFailed("INCOMPLETE", f"the last cut cannot be restored: {damage}", hint=hint)
-            logger.warning("the last cut is stored, but its chain was not checked again; run kvctl archive list")
-            return
-    raise CommandFailed("INCOMPLETE", "stopped without a last cut", hint=hint)
-
-
-async def until_stopped(stop: asyncio.Event, work: Coroutine[Any, Any, None], seconds: float | None = None) -> bool:
-    """Whether `work` ended before it was stopped or timed out. Raises its error."""
-    working, stopped = asyncio.ensure_future(work), asyncio.ensure_future(stop.wait())
-    try:
-        await asyncio.wait([working, stopped], timeout=seconds, return_when=asyncio.FIRST_COMPLETED)
-        if working.done():
-            working.result()
-        return working.done()
-    finally:
-        working.cancel()
-        stopped.cancel()
-        await asyncio.wait([working, stopped], timeout=STOP_SECONDS)
+            await rest.routes()
+        except CommandFailed as failed:
+            if failed.code not in failure.TEMPORARY:
+                raise
+            logger.warning("waiting for the cluster: %s", failed.message)
+        await patiently(partial(rest.get, "/v1/keyspaces", list[documents.Keyspace]))
 
 
 @click.command(epilog="\b\nExamples:\n  kvctl archive cut s3://backups/prod && ./migrate")
@@ -256,9 +179,9 @@ async def cut(target: Target, storage: Storage, url: str, base: bool, rate: floa
     """
     with log_lines(logging.WARNING):
         options = Options(bytes_per_second=rate * MIB)
-        async with open_follower(target, url, options, storage, monitored=False) as (follower, _, _):
-            heads = sorted(await follower.cut(base=base), key=lambda head: head.keyspace.name)
-            at, left_out = format_ms(follower.caught_up_ms), follower.left_out
+        async with open_link(target, url, options, storage) as (_, setup):
+            heads = sorted(await (guest := Guest(setup)).cut(base=base), key=lambda head: head.keyspace.name)
+            at, left_out = format_ms(guest.caught_up_ms), guest.history.left_out
     note_restoring([head.keyspace.name for head in heads if head.keyspace.restoring])
     if left_out:
         warn(f"no cut of {', '.join(left_out[:20])}: the archive's follower was started with --only")
@@ -270,10 +193,10 @@ async def cut(target: Target, storage: Storage, url: str, base: bool, rate: floa
 
 
 @asynccontextmanager
-async def open_follower(
-    target: Target, url: str, options: Options, storage: Storage, *, monitored: bool
-) -> AsyncIterator[tuple[Follower, Rest, Store]]:
-    """Turns the follower's errors into CommandFailed."""
+async def open_link(
+    target: Target, url: str, options: Options, storage: Storage, *, monitored: bool = False, history: str | None = None
+) -> AsyncIterator[tuple[Link, Setup]]:
+    """Turns the errors of the archive's writers into CommandFailed."""
     closed = threading.Event()
 
     def pace(size: int) -> None:
@@ -281,7 +204,12 @@ async def open_follower(
         if closed.wait(size / options.bytes_per_second if monitored else 0):
             raise StoreError("the follower has stopped")
 
-    async with target.rest(seconds=30.0) as rest, RestCluster(rest) as cluster, AsyncExitStack() as stack:
+    async with (
+        target.rest(seconds=30.0) as rest,
+        rest.session() as session,
+        RestCluster(rest, location_of(url)) as cluster,
+        AsyncExitStack() as stack,
+    ):
         stack.callback(closed.set)
         try:
             if monitored:
@@ -292,17 +220,11 @@ async def open_follower(
             if not monitored:
                 with suppress(StoreError):  # its next use reports that, unless the command can do without it
                     keys = await in_daemon_thread(lambda: keys_in_use(backend, storage.keys))
-            follower = Follower(
-                cluster,
-                store := EncryptedStore(backend, keys),
-                options,
-                clock=SystemClock(),
-                rng=random.SystemRandom(),
-                blocking=in_daemon_thread,
-                progress=_BaseProgress().shown,
-                on_read=pace,
+            store, progress = EncryptedStore(backend, keys), _BaseProgress().shown
+            setup = Setup(
+                cluster, store, options, SystemClock(), random.SystemRandom(), in_daemon_thread, progress, pace
             )
-            yield follower, rest, store
+            yield Link(Ledger(rest), cluster, session, url, store, history, in_daemon_thread), setup
         except Superseded as error:
             hint = "run one follower per archive; the one that started last continues"
             raise CommandFailed("CONFLICT", f"{url}: {error}", hint=hint, exit_code=failure.CONFLICT) from None

@@ -1,31 +1,29 @@
 """`kvctl standby`. kvstore/standby does the work."""
 
-import asyncio
 import logging
 import time
 from collections.abc import AsyncIterator
-from contextlib import asynccontextmanager, suppress
+from contextlib import asynccontextmanager
 from dataclasses import replace
 
 import click
 
 from kvstore.archive.catalog import NoArchive
-from kvstore.archive.follower import Follower, Options
-from kvstore.backup.encryption import KeyMismatch
+from kvstore.archive.follower import Follower
+from kvstore.archive.guest import Guest
+from kvstore.archive.setup import Options, Setup
 from kvstore.base import documents
 from kvstore.base.limits import MIB
-from kvstore.base.site import CONDITIONS
+from kvstore.base.site import CLOSED, CONDITIONS, OWN
 from kvstore.base.text import counted, duration_text, visible
 from kvstore.base.times import format_ms
 from kvstore.cli.backups.archive_follow import (
-    ROLE_POLL_SECONDS,
-    Shift,
+    await_nodes,
     follower_options,
-    open_follower,
+    open_link,
     options_of,
     rate_option,
     stop_signals,
-    until_stopped,
 )
 from kvstore.cli.backups.archive_log import log_lines, logger
 from kvstore.cli.backups.archive_prune import Retention
@@ -35,12 +33,9 @@ from kvstore.cli.target import Target, kvctl_command
 from kvstore.remote import failure
 from kvstore.remote.failure import CommandFailed
 from kvstore.standby import demotion
-from kvstore.standby.applier import ARCHIVE_ERRORS, Applier, Link
-from kvstore.standby.ledger import Ledger
+from kvstore.standby.link import Link
 from kvstore.standby.promotion import Outcome, Promotion
-from kvstore.system.threads import in_daemon_thread
-
-SUCCESSOR_POLL_SECONDS = 2.0
+from kvstore.standby.service import Service
 
 
 @click.group(short_help="Run a standby cluster, and switch between sites.")
@@ -58,14 +53,11 @@ def standby() -> None:
 @asynccontextmanager
 async def _link(
     target: Target, storage: Storage, url: str, history: str | None, options: Options, *, monitored: bool = False
-) -> AsyncIterator[tuple[Link, Follower]]:
-    async with (
-        open_follower(target, url, options, storage, monitored=monitored) as (follower, rest, store),
-        rest.session() as session,
-    ):
-        await (ledger := Ledger(rest)).open()
+) -> AsyncIterator[tuple[Link, Setup]]:
+    async with open_link(target, url, options, storage, monitored=monitored, history=history) as (link, setup):
+        await link.ledger.open()
         try:
-            yield Link(ledger, session, url, store, history, in_daemon_thread), follower
+            yield link, setup
         except NoArchive as error:
             raise CommandFailed("NOT_FOUND", f"{url}: {error}", exit_code=failure.NOT_FOUND) from None
 
@@ -75,7 +67,7 @@ async def _link(
 @click.option(
     "--and-archive",
     is_flag=True,
-    help="Act as kvctl archive follow, with the next three options, whenever the cluster is active.",
+    help="Pair the site, and act as kvctl archive follow, with the next three options, whenever the cluster is active.",
 )
 @follower_options
 @history_option
@@ -94,60 +86,15 @@ async def follow(
     """Make an empty or demoted cluster a standby, and apply the archive's cuts until it is promoted.
 
     The standby gets the keys, TTLs, leases, keyspaces, credentials, limits and settings of the active site, and refuses
-    clients. The command continues where an earlier one stopped. It needs the admin role, and read access to URL.
+    clients. The command continues where an earlier one stopped. It needs the admin role, and write access to URL.
     """
     with log_lines():
-        options, stop = options_of(interval, retain, rate), stop_signals()
-        async with _link(target, storage, url, history, options, monitored=and_archive) as (link, follower):
-            refusal = await _begin(link)
-            if and_archive:
-                meanwhile = lambda: _stand_by(link, ("demoted",))  # noqa: E731
-                await Shift(follower, link.ledger.rest, url, interval, meanwhile).run(stop)
-            elif refusal:
-                hint = "a standby begins as an empty cluster, or as one that kvctl standby demote has closed"
-                raise CommandFailed("REFUSED", refusal, hint=hint)
-            elif await until_stopped(stop, _stand_by(link, ("demoted", "fenced"))):
-                logger.info("the cluster was promoted; start kvctl archive follow, unless it is running")
+        options = replace(options_of(interval, retain, rate), pairs=True)
+        await await_nodes(target)
+        stop = stop_signals()
+        async with _link(target, storage, url, history, options, monitored=and_archive) as (link, setup):
+            await Service(link, Follower(setup) if and_archive else None, applies=True).run(stop)
         logger.info("stopped")
-
-
-async def _begin(link: Link) -> str:
-    """Make an empty cluster a standby, or return why an active one stays active. A wrong key fails here."""
-    if link.ledger.role != "active":
-        with suppress(*(set(ARCHIVE_ERRORS) - {KeyMismatch}), CommandFailed):  # a standby outlasts its archive
-            await link.source()
-        return ""
-    if not (refusal := await demotion.why_no_standby(link)):
-        await demotion.become_standby(link)
-    return refusal
-
-
-async def _stand_by(link: Link, may_overwrite: tuple[str, ...]) -> None:
-    """Until the cluster is active."""
-    ledger, said = link.ledger, ""
-    while True:
-        waiting = ""
-        try:
-            await ledger.read()
-            if ledger.role == "active":
-                return
-            if ledger.role == "standby":
-                await Applier(link).run()
-            elif ledger.role not in may_overwrite:
-                waiting = f"the cluster {CONDITIONS[ledger.role]}"
-            elif await demotion.has_successor(link):
-                if ledger.role == "fenced":
-                    logger.warning("the cluster was not demoted: %s", demotion.UNARCHIVED)
-                await demotion.become_standby(link)
-            else:
-                waiting = "another cluster has yet to be promoted, and to store a cut of each keyspace"
-        except CommandFailed as failed:
-            waiting = "; ".join(filter(None, (failed.message, failed.hint)))
-        except ARCHIVE_ERRORS as error:
-            waiting = str(error)
-        if waiting and waiting != said:
-            logger.info("waiting: %s", said := waiting)
-        await asyncio.sleep(SUCCESSOR_POLL_SECONDS if ledger.role in may_overwrite and waiting else ROLE_POLL_SECONDS)
 
 
 @standby.command()
@@ -163,14 +110,19 @@ async def status(target: Target) -> None:
         print_json(answer)
         return
     source = f" of {answer['location']}" if answer["location"] else ""
-    click.echo(visible(f"the cluster {CONDITIONS.get(answer['role'], answer['role'])}{source}"))
+    role = answer["role"]
+    condition = CLOSED if role == "active" and answer.get("closed") else CONDITIONS.get(role, role)
+    pairing = ", and is paired with another site" if role == "active" and answer.get("paired") else ""
+    click.echo(visible(f"the cluster {condition}{source}{pairing}"))
     if rows := answer["keyspaces"]:
         print_table(
             ("keyspace", "lag", "state"),
             [(one["name"], duration_text(one["lag_seconds"]), one["state"]) for one in rows],
         )
-    if answer["role"] == "standby" and not answer["promotable"]:
-        click.echo("it cannot be promoted until every keyspace is whole; a promotion finishes that from the archive")
+    if role == "standby" and (obstacle := answer.get("obstacle")):
+        click.echo(visible(f"it is not ready for a planned switch: {obstacle}"))
+    if own := (answer["following"] or {}).get("kept"):
+        click.echo(visible(f"its own credentials, which the active site's do not replace: {', '.join(own[:20])}"))
     if answer["problem"]:
         click.echo(visible(f"the applier's last round failed: {answer['problem']}"))
 
@@ -187,13 +139,14 @@ async def demote(target: Target, storage: Storage, url: str, rate: float, histor
     A standby that is then promoted has every acknowledged write. To undo it, promote this cluster. The command can be
     repeated.
     """
-    options = replace(Options(bytes_per_second=rate * MIB), roles=("active", "fenced"))
+    options = Options(bytes_per_second=rate * MIB, roles=demotion.GUEST_ROLES)
     with log_lines(logging.WARNING):
-        async with _link(target, storage, url, history, options) as (link, follower):
+        async with _link(target, storage, url, history, options) as (link, setup):
+            was_active = link.ledger.role == "active"
             try:
-                heads = await demotion.demote(link, follower)
+                heads = await demotion.demote(link, Guest(setup))
             except BaseException:
-                if link.ledger.role == "fenced":
+                if was_active and link.ledger.role == "fenced":
                     note("the cluster refuses clients; repeat the command, or undo it with kvctl standby promote")
                 raise
     if target.json:
@@ -204,30 +157,60 @@ async def demote(target: Target, storage: Storage, url: str, rate: float, histor
         click.echo(f"the cluster is demoted: it refuses clients{stored}")
 
 
-@standby.command(epilog="\b\nExamples:\n  kvctl standby promote s3://backups/prod --force")
+@standby.command(epilog="\b\nExamples:\n  kvctl standby promote s3://backups/prod --failover")
 @click.argument("url")
-@click.option("--force", is_flag=True, help="Go on even if the owner may be alive, or the archive cannot be read.")
+@click.option("--failover", is_flag=True, help="The other site was not demoted. Its latest writes are lost.")
+@click.option("--force", is_flag=True, help="Go on without cuts that are stored, or without the archive.")
+@click.option("--check", is_flag=True, help="Change nothing, and fail unless a planned switch would promote it.")
 @history_option
 @storage_options
 @kvctl_command
-async def promote(target: Target, storage: Storage, url: str, force: bool, history: str | None) -> None:
+async def promote(
+    target: Target, storage: Storage, url: str, failover: bool, force: bool, check: bool, history: str | None
+) -> None:
     """Make a standby, or a demoted or restored cluster, the active site.
 
-    A standby first applies the newest cuts. The archive is then marked, so that the former site refuses clients as soon
-    as its follower sees that. Unless that site was demoted, the command first waits for up to two of its intervals to
-    be sure that it is silent, and its writes since its last cuts are lost. The command can be repeated.
+    The other site must have been demoted, unless you pass --failover. A standby first applies the newest cuts. The
+    archive is then marked, so that the former site refuses clients as soon as its follower sees that. The command can
+    be repeated. It also opens an active site that is closed.
     """
+    if check and (failover or force):
+        raise click.UsageError("--check is for a planned switch, which needs neither --failover nor --force")
     begun = time.monotonic()
     with log_lines():
         async with _link(target, storage, url, history, Options()) as (link, _):
-            outcome = await Promotion(link, force=force).run()
-    _print_promotion(target, url, outcome, time.monotonic() - begun)
+            promotion = Promotion(link, failover=failover, force=force)
+            if not check:
+                return _print_promotion(target, url, await promotion.run(), time.monotonic() - begun)
+            await promotion.check()
+    if target.json:
+        print_json({"url": url, "promotable": True})
+    else:
+        click.echo("the standby is ready for a planned switch")
+
+
+@standby.command(epilog="\b\nExamples:\n  kvctl standby unpair s3://backups/prod")
+@click.argument("url")
+@storage_options
+@kvctl_command
+async def unpair(target: Target, storage: Storage, url: str) -> None:
+    """Let the active site start without reading the archive, once it has no standby any more.
+
+    A standby that still follows URL pairs the site again, and so does kvctl standby follow --and-archive.
+    """
+    async with _link(target, storage, url, None, Options()) as (link, _):
+        await demotion.unpair(link)
+    if target.json:
+        print_json({"url": url, "paired": None})
+    else:
+        click.echo("the site is not paired")
 
 
 def _print_promotion(target: Target, url: str, outcome: Outcome, seconds: float) -> None:
     cuts = {
-        name: {"time": format_ms(cut.time_ms), "number": cut.number, "cluster": cut.cluster}
+        name: {"time": format_ms(cut.time_ms), "number": cut.number, "cluster": cut.cluster, "series": cut.series}
         for name, cut in outcome.cuts.items()
+        if cut.checksum != OWN
     }
     if target.json:
         print_json(
@@ -242,7 +225,7 @@ def _print_promotion(target: Target, url: str, outcome: Outcome, seconds: float)
         )
         return
     if outcome.was_active:
-        click.echo("the cluster is already active, and owns the archive")
+        click.echo("the cluster is already active, and serves clients")
         return
     kept = ", with every write of the demoted site" if outcome.is_complete else ", without writes after these cuts"
     click.echo(f"promoted in {seconds:.1f} s{kept if cuts else ''}")

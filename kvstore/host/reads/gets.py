@@ -181,7 +181,7 @@ class GetQueue:
             state = replica.state
             if state is None or state.descriptor is not shard.descriptor or state.merging is not None:
                 continue
-            if replica.failed or self._replicas.get(replica.group) is not replica:
+            if replica.failed or state.is_passive or self._replicas.get(replica.group) is not replica:
                 continue
             if not _confirmed(replica, term, voters, round_.epochs):
                 continue
