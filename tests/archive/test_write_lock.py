@@ -1,6 +1,5 @@
 """Writing to a server without conditional writes: SeaweedFS, with the conditions removed or refused on the way."""
 
-import asyncio
 import subprocess
 import sys
 import threading
@@ -16,7 +15,7 @@ from kvstore.backup.location import open_store
 from kvstore.backup.store import AlreadyExists, EncryptedStore, StoreError, put
 from kvstore.base.ids import LOCK_KEYSPACE
 from kvstore.cli.backups import write_lock
-from kvstore.cli.backups.write_lock import writing
+from kvstore.cli.backups.storage_options import Storage
 from kvstore.cli.target import Target
 from kvstore.client import SyncClient
 from kvstore.recipes import Lock
@@ -52,13 +51,7 @@ def url(request):
 
 def write(endpoint, url, work):
     """Runs `work(backend)` as a command does."""
-
-    async def command():
-        backend = open_store(url)
-        async with writing(Target((endpoint,), timeout=30), backend, url):
-            return await asyncio.to_thread(work, backend)
-
-    return asyncio.run(command())
+    return work(Storage(Target((endpoint,), timeout=30)).backend(url))
 
 
 def get(url, name):

@@ -18,7 +18,6 @@ from kvstore.backup.store import Backend, EncryptedStore, Store
 from kvstore.base.text import counted
 from kvstore.cli.backups.archive_verify import verify_histories
 from kvstore.cli.backups.storage_options import Storage, storage_options
-from kvstore.cli.backups.write_lock import writing
 from kvstore.cli.progress import ProgressLine
 from kvstore.cli.render import print_json, warn
 from kvstore.cli.target import Target, kvctl_command
@@ -41,8 +40,7 @@ async def rekey(target: Target, url: str, storage: Storage) -> None:
     if keys is None:
         raise click.UsageError("rekey needs --encryption-key-file, with the new key first and the old ones below it")
     backend = storage.backend(url)
-    async with writing(target, backend, url):
-        files, changed = await _convert_all(backend, url, keys)
+    files, changed = await _convert_all(backend, url, keys)
     if problems := _problems_of(url, EncryptedStore(backend, keys.only_first())):
         message = f"the files at {url} are converted, but fail verification: {problems[0]}"
         hint = "keep the old keys, which missing files may need; run the command again once those are back"

@@ -14,6 +14,8 @@ from kvstore.backup.encryption import InvalidKeyFile, KeyMismatch, Keys
 from kvstore.backup.frames import BackupDamaged
 from kvstore.backup.location import open_store
 from kvstore.backup.store import Backend, EncryptedStore, Store
+from kvstore.cli.backups.write_lock import lock_in_cluster
+from kvstore.cli.target import Target, target_of
 from kvstore.remote import failure
 from kvstore.remote.failure import CommandFailed
 
@@ -37,12 +39,15 @@ encryption_option = click.option(
 
 @dataclass(frozen=True, slots=True)
 class Storage:
+    target: Target  # the cluster that holds the locks, if a bucket needs any
     keys: Keys | None = None
     s3_endpoint: str | None = None
     s3_instance_role: bool = False
 
     def backend(self, url: str) -> Backend:
-        return open_store(url, s3_endpoint=self.s3_endpoint, s3_instance_role=self.s3_instance_role)
+        backend = open_store(url, s3_endpoint=self.s3_endpoint, s3_instance_role=self.s3_instance_role)
+        lock_in_cluster(self.target, backend, url)
+        return backend
 
     def open(self, url: str) -> Store:
         """`kvctl_command` reports the StoreError, KeyMismatch or BackupDamaged of any later call."""
@@ -83,6 +88,7 @@ def storage_options(command: Callable[..., None]) -> Callable[..., None]:
     @click.option("--s3-instance-role", is_flag=True, help="Allow S3 credentials from the cloud's metadata service.")
     @functools.wraps(command)
     def body(keys: Keys | None, s3_endpoint: str | None, s3_instance_role: bool, **arguments: Any) -> None:
-        command(storage=Storage(keys, s3_endpoint, s3_instance_role), **arguments)
+        target = target_of(click.get_current_context())
+        command(storage=Storage(target, keys, s3_endpoint, s3_instance_role), **arguments)
 
     return body

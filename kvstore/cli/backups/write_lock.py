@@ -27,29 +27,27 @@ WAIT_SECONDS = 45.0  # outlasts that
 MARGIN_SECONDS = 10.0  # of the lock must be left for a request to arrive in
 
 
-@asynccontextmanager
-async def writing(target: Target, backend: Backend, url: str, rest: Rest | None = None) -> AsyncIterator[None]:
+def lock_in_cluster(target: Target, backend: Backend, url: str, rest: Rest | None = None) -> None:
     """Lets `backend`, which was opened from `url`, write even if its server has no conditional writes.
 
-        backend = storage.backend(url)
-        async with writing(target, backend, url):
-            store = EncryptedStore(backend, storage.keys)  # commit from other threads, as always
+    `Storage` does this for every backend that it opens. With a directory, with conditional writes or for reading, the
+    cluster is never asked. Otherwise the commit of each manifest (*.json) takes a lock in LOCK_KEYSPACE, or raises
+    StoreError. The first one creates that keyspace, which needs the admin role; later, a write grant on it is enough.
 
-    Entering does nothing by itself, and cannot fail. With a directory or with conditional writes, the cluster is never
-    asked. Otherwise the commit of each manifest (*.json) takes a lock in LOCK_KEYSPACE, or raises StoreError. The first
-    one creates that keyspace, which needs the admin role; after that a write grant on it is enough.
-
-    A follower must leave LOCK_KEYSPACE out of its survey, because each of its cuts changes that keyspace again. With
-    `rest`, the locks are taken at any node that it has discovered.
+    A follower must leave LOCK_KEYSPACE out of its survey, because each of its cuts changes that keyspace again.
     """
-    if not isinstance(backend, Lockable):
-        yield
-        return
-    backend.lock = functools.partial(_locked, target, url, rest)
+    if isinstance(backend, Lockable):
+        backend.lock = functools.partial(_locked, target, url, rest)
+
+
+@asynccontextmanager
+async def writing(target: Target, backend: Backend, url: str, rest: Rest) -> AsyncIterator[None]:
+    """For a command that must outlast its endpoints: takes the locks at any node that `rest` has discovered."""
+    lock_in_cluster(target, backend, url, rest)
     try:
         yield
     finally:
-        backend.lock = None
+        lock_in_cluster(target, backend, url)
 
 
 @contextmanager
