@@ -6,12 +6,14 @@ Invariant: other files never replace one that existed when their commit began. T
            both succeed, if the server ignores their condition; a manifest has their checksums.
 Invariant: each object carries a random id of its upload. When a retried request finds the name taken, that id tells
            its own first attempt from another writer.
+Invariant: only `Outage` decides whether a request is repeated; botocore's defaults and the AWS settings have no say.
 Invariant: credentials are fetched from a metadata service only on request.
 """
 
 import base64
 import hashlib
 import os
+import random
 import secrets
 import threading
 import time
@@ -23,8 +25,10 @@ from typing import Any, Self
 import boto3
 import botocore.session
 from botocore.config import Config
-from botocore.exceptions import BotoCoreError, ClientError, NoCredentialsError
+from botocore.exceptions import BotoCoreError, ClientError, HTTPClientError, NoCredentialsError
+from botocore.exceptions import ConnectionError as NoConnection
 
+from kvstore.backup.outage import Failures, Outage
 from kvstore.backup.store import (
     ABANDONED_SECONDS,
     NAME,
@@ -44,8 +48,6 @@ from kvstore.base.limits import MIB
 PART_BYTES = 8 * MIB  # what an upload buffers; S3's 10,000 parts then allow 78 GiB
 CONNECT_SECONDS = 10.0
 READ_SECONDS = 30.0  # of silence
-ATTEMPTS = 3  # per request
-CONFLICT_SECONDS = 0.2
 FIRST_PAGE_KEYS, PAGE_KEYS = 100, 1_000  # a short range does not pay for a whole page
 PROBE = ".conditional-writes"
 UPLOAD_ID = "upload"  # in an object's metadata
@@ -56,10 +58,11 @@ _PROBE_TEXT = b"kvstore checks with this object that the server honours If-None-
 _EXPIRED = ("ExpiredToken", "InvalidAccessKeyId", "InvalidToken", "TokenRefreshRequired")
 _IN_FLIGHT = "ConditionalRequestConflict"
 _CONFLICTS = ("PreconditionFailed", _IN_FLIGHT)
+_PASSING = ("RequestTimeout", "SlowDown", "Throttling", "RequestLimitExceeded", "OperationAborted")  # with any status
 _UNSUPPORTED = ("NotImplemented", "501", "InvalidArgument", "InvalidRequest", "BadRequest", "400")
 
 _check_lock: ContextVar[Callable[[], None]] = ContextVar("check_lock", default=lambda: None)
-"""Called before each attempt at a PUT, because botocore's retries may outlast a lock."""
+"""Called before each attempt at a PUT, because the retries may outlast a lock."""
 
 
 class S3Store:
@@ -77,6 +80,8 @@ class S3Store:
             raise StoreError(
                 "the S3 endpoint is empty" if bucket else "the URL names no bucket: use s3://BUCKET/PREFIX"
             )
+        self._outage = Outage(time.monotonic, random.SystemRandom())
+        self._probing = threading.Lock()
         self._renewing = threading.Lock()
         self._client_files: object = _aws_files()  # as `_client` read them; None once its credentials were refused
         self._client = self._new_client()
@@ -93,7 +98,7 @@ class S3Store:
         config = Config(
             connect_timeout=CONNECT_SECONDS,
             read_timeout=READ_SECONDS,
-            retries={"mode": "standard", "total_max_attempts": ATTEMPTS},
+            retries={"mode": "standard", "total_max_attempts": 1},  # `_retry_pause` adds the others
             request_checksum_calculation="when_required",  # many servers know only Content-MD5
             response_checksum_validation="when_required",
         )
@@ -108,8 +113,23 @@ class S3Store:
         except (BotoCoreError, ValueError) as error:
             raise StoreError(f"{self.url()}: {error}") from None
         client.meta.events.register("request-created.s3.PutObject", lambda **_: _check_lock.get()())
-        client.meta.events.register("needs-retry.s3.PutObject", _retry_conflict)
+        client.meta.events.register("needs-retry.s3", self._retry_pause)
         return client
+
+    def _retry_pause(
+        self, response: Any, caught_exception: Exception | None, operation: Any, request_dict: Any, **_: object
+    ) -> float | None:
+        """botocore calls this after each attempt, and makes another after the seconds that it returns."""
+        if response is None:
+            if not isinstance(caught_exception, NoConnection | HTTPClientError):
+                return None
+        else:
+            http, parsed = response
+            parsed.get("ResponseMetadata", {}).pop("MaxAttemptsReached", None)  # or every refusal would mention retries
+            if not _may_pass(operation.name, http.status_code, parsed.get("Error", {}).get("Code", "")):
+                self._outage.end()
+                return None
+        return self._outage.pause(request_dict["context"].setdefault("kvstore_failures", Failures()))
 
     def url(self, name: str = "") -> str:
         return f"s3://{self.bucket}/{self.prefix}{name}"
@@ -131,7 +151,7 @@ class S3Store:
     def read(self, name: str) -> Iterator[bytes]:
         """A broken response continues where it stopped: servers drop the connections that a merge leaves idle."""
         key = self.prefix + check_name(name)
-        position, failures, etag, size = 0, 0, "", None
+        position, failures, etag, size = 0, Failures(), "", None
         with self.errors(name):
             while position != size:
                 resume: dict[str, Any] = {"Range": f"bytes={position}-"} if position else {}
@@ -150,12 +170,11 @@ class S3Store:
                         raise StoreError(f"{self.url(name)}: the download broke off, and the file has changed since")
                     try:
                         for data in body.iter_chunks(READ_BYTES):
-                            position, failures = position + len(data), 0
+                            position, failures = position + len(data), Failures()
                             yield data
                         return
                     except Exception as error:  # botocore wraps only some of urllib3's errors, and not those of TLS
-                        failures += 1
-                        if failures == ATTEMPTS:
+                        if self._outage.pause(failures) is None:  # otherwise at once, as the server does answer
                             raise StoreError(f"{self.url(name)}: {error}") from None
 
     def upload(self, name: str) -> Upload:
@@ -196,7 +215,7 @@ class S3Store:
             request |= {"ContinuationToken": token, "MaxKeys": PAGE_KEYS}
 
     def delete(self, name: str) -> None:
-        with self.errors(name):
+        with self.errors(name), _unless_gone("NoSuchKey"):
             self.client.delete_object(Bucket=self.bucket, Key=self.prefix + check_name(name))
 
     def clean(self, older_than_seconds: float = ABANDONED_SECONDS) -> int:
@@ -211,7 +230,8 @@ class S3Store:
                         parts = self.client.list_parts(**upload).get("Parts", ())
                         begun = max((part["LastModified"] for part in parts), default=None)
                     if begun is not None and time.time() - begun.timestamp() >= older_than_seconds:
-                        self.client.abort_multipart_upload(**upload)
+                        with _unless_gone("NoSuchUpload"):
+                            self.client.abort_multipart_upload(**upload)
                         count += 1
         return count
 
@@ -225,12 +245,15 @@ class S3Store:
             raise
 
     def has_conditional_writes(self) -> bool:
-        """Whether the server refuses to create PROBE twice. The object stays for later runs."""
-        if self._conditional is None:
-            with self.errors(PROBE):
-                refusal = self._put_probe(IfNoneMatch="*") or self._put_probe(IfNoneMatch="*")
-            self._conditional = refusal in _CONFLICTS
-        return self._conditional
+        """Whether the server refuses to create PROBE twice. The object stays, so that later runs write it only once.
+
+        Some servers take one write a second to an object. They throttle the next, which is then repeated.
+        """
+        with self._probing, self.errors(PROBE):
+            if self._conditional is None:
+                refusal = "" if self.head(PROBE) else self._put_probe(IfNoneMatch="*")
+                self._conditional = (refusal or self._put_probe(IfNoneMatch="*")) in _CONFLICTS
+            return self._conditional
 
     def if_match(self, etag: str) -> dict[str, Any]:
         """The condition in the form that the server accepts, if any. Older versions of Ceph want no quotes."""
@@ -253,10 +276,20 @@ class S3Store:
         return ""
 
 
-def _retry_conflict(response: tuple[Any, Any] | None, attempts: int, **_: object) -> float | None:
-    """Seconds until the next attempt. A 409 only says that another request was in flight, not who has won."""
-    code = "" if response is None else response[1].get("Error", {}).get("Code")
-    return CONFLICT_SECONDS * attempts if code == _IN_FLIGHT and attempts < ATTEMPTS else None
+def _may_pass(operation: str, status: int, code: str) -> bool:
+    if code == _IN_FLIGHT:  # it does not say who has won; a multipart upload must begin again
+        return operation == "PutObject"
+    return code in _PASSING or status in (408, 429) or (status >= 500 and status != 501)
+
+
+@contextmanager
+def _unless_gone(code: str) -> Iterator[None]:
+    """For a removal, whose first attempt may have succeeded unseen."""
+    try:
+        yield
+    except ClientError as error:
+        if _code(error) != code:
+            raise
 
 
 def _aws_files() -> list[tuple[int, int, int] | None]:

@@ -20,7 +20,7 @@ from botocore.response import StreamingBody
 from urllib3.exceptions import SSLError
 
 from kvstore.archive.rekey import rekey_file
-from kvstore.backup import s3
+from kvstore.backup import outage, s3
 from kvstore.backup import store as storage
 from kvstore.backup.encryption import KeyMissing, Keys, NotEncrypted, Tampered, WrongKey
 from kvstore.backup.frames import BackupDamaged
@@ -443,15 +443,18 @@ def test_a_multipart_upload_begins_again_after_a_conflict(bucket):
 
 
 @pytest.mark.slow
-def test_a_conflict_with_a_request_in_flight_is_retried(bucket):
+def test_a_conflict_with_a_request_in_flight_is_retried(bucket, monkeypatch):
     operation, data = "PutObject", b"1"
-    conflicts = [(409, "ConditionalRequestConflict")] * (2 * s3.ATTEMPTS - 1)
+    conflicts = [(409, "ConditionalRequestConflict")] * 3
     assert bucket.has_conditional_writes()
     bucket.client.meta.events.register(
         f"before-send.s3.{operation}", lambda request, **_: refusal(request, *conflicts.pop()) if conflicts else None
     )
-    with pytest.raises(StoreError, match="ConditionalRequestConflict"):
+    with monkeypatch.context() as patch, pytest.raises(StoreError, match="ConditionalRequestConflict"):
+        patch.setattr(outage, "PATIENCE_SECONDS", 0)
+        bucket.list()
         create(bucket, "a", data)
+    bucket.list()
     create(bucket, "a", data)
     assert get(bucket, "a") == data and not conflicts
 
@@ -474,7 +477,7 @@ def test_a_range_costs_what_it_returns(bucket, monkeypatch):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("error", [None, SSLError("bad record mac")], ids=["closed", "tls"])
-def test_a_broken_download_resumes_unless_it_makes_no_progress(bucket, error):
+def test_a_broken_download_resumes_unless_it_makes_no_progress(bucket, monkeypatch, error):
     data, limit = LARGE[:1_000], 150
 
     class Broken(io.BytesIO):
@@ -496,6 +499,7 @@ def test_a_broken_download_resumes_unless_it_makes_no_progress(bucket, error):
     with pytest.raises(StoreError, match="has changed"):
         next(blocks)
     limit = 0
+    monkeypatch.setattr(outage, "PATIENCE_SECONDS", 0.3)
     with pytest.raises(StoreError):
         get(bucket, "a")
 
@@ -539,7 +543,7 @@ def test_a_missing_bucket_or_wrong_credentials_are_not_a_missing_file(bucket, mo
 
 def test_a_silent_server_times_out(monkeypatch):
     monkeypatch.setattr(s3, "READ_SECONDS", 0.05)
-    monkeypatch.setattr(s3, "ATTEMPTS", 1)
+    monkeypatch.setattr(outage, "FIRST_PATIENCE_SECONDS", 0)
     with socket.create_server(("127.0.0.1", 0)) as silent:
         use_endpoint(monkeypatch, f"http://127.0.0.1:{silent.getsockname()[1]}")
         with pytest.raises(StoreError, match="timeout"):
