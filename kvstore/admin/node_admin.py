@@ -101,7 +101,7 @@ class NodeAdmin:
         )
         router.attach_directory(self.keyspaces)
         self.backups = ShardBackups(host)
-        self.archives = ArchiveAdmin(host, self, router.keyspaces.numbers)
+        self.archives = ArchiveAdmin(host, self, self.policy, router.keyspaces.numbers)
         self.sites = SiteAdmin(host, self, router, self.policy)
         self.credentials = CredentialAdmin(environment, self, self.policy, self.keyspaces)
         self.requirements = RequirementAdmin(environment, peers, self.members, remembered)

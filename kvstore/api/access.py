@@ -19,6 +19,7 @@ from kvstore.api.http.sockets import reset
 from kvstore.api.rest.admin import shard_of
 from kvstore.api.routes import ROUTES, RULES, Need, route_name
 from kvstore.base.errors import Forbidden, KVError, Unauthenticated
+from kvstore.base.origins import RESTORE_HEADER
 from kvstore.router.forward import SIGNATURE_HEADER
 from kvstore.service.authenticator import NO_GRANT, Authenticator, Caller
 from kvstore.service.protocol import DataService
@@ -44,7 +45,7 @@ class AccessControl:
     async def handle(self, request: web.Request, handler: Handler) -> web.StreamResponse:
         authenticator = self._authenticator
         audited = authenticator.enabled or authenticator.audit.path is not None
-        if not audited and SIGNATURE_HEADER not in request.headers:
+        if not audited and SIGNATURE_HEADER not in request.headers and RESTORE_HEADER not in request.headers:
             return await handler(request)
         resource = request.match_info.route.resource
         route = _NO_ROUTE if resource is None else route_name(request.method, resource.canonical)
@@ -78,7 +79,8 @@ class AccessControl:
             name = unquote(request.headers.get(PRINCIPAL_HEADER, ""))
             path = request.path.encode("ascii", "replace").decode()
             return self._authenticator.peer(request.remote or "", signature, path, name)
-        return identify(self._authenticator, request.headers, request.transport)
+        caller = identify(self._authenticator, request.headers, request.transport)
+        return msgspec.structs.replace(caller, restores=True) if RESTORE_HEADER in request.headers else caller
 
     def _check(self, request: web.Request, route: str, need: Need | None) -> None:
         caller = caller_of(request)

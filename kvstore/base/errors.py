@@ -133,6 +133,12 @@ REASONS: Mapping[str, CodeInfo] = {
         meaning="The keyspace is suspended.",
         hint="An administrator can run `kvctl keyspaces set NAME --resume`.",
     ),
+    "keyspace_restoring": replace(
+        CODES[Code.UNAVAILABLE],
+        retry_after_ms=1_000,
+        meaning="A restore or import into the keyspace has not finished.",
+        hint="Let it finish, or open the keyspace as it is with `kvctl keyspaces end-restore NAME`.",
+    ),
     "locked": replace(
         CODES[Code.OVERLOADED],
         retry_after_ms=5,
@@ -269,6 +275,10 @@ class NotActive(Unavailable):
     reason = "not_active"
 
 
+class KeyspaceRestoring(Unavailable):
+    reason = "keyspace_restoring"
+
+
 class OnlyCopyDamaged(ReplicaStopped):
     """No other replica can serve the request. Requests fail immediately, but background work keeps retrying."""
 
@@ -376,7 +386,7 @@ _BY_REASON = {
     for kind in (
         RateLimited, ShareExceeded, QuotaExceeded, KeyspaceSuspended, InvalidResumeToken, Locked, LeaseNotFound,
         FenceLost, NoSpaceAlarm, CorruptAlarm, OnlyCopyDamaged, NodeUnhealthy, UpgradePending, NotActive,
-        NotOneMoment,
+        NotOneMoment, KeyspaceRestoring,
     )
 }  # fmt: skip
 

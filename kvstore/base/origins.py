@@ -3,6 +3,7 @@
 import re
 
 PROGRAM_HEADER = "Sec-Kv-Program"  # browsers let no page set a header that starts with Sec-
+RESTORE_HEADER = "Kv-Restore"  # on the requests and streams of a restore or import
 
 _ORIGIN = re.compile(r"([a-z][a-z0-9+.-]*)://([a-z0-9._-]+|\[[0-9a-f:.]+\])(?::([0-9]{1,5}))?/?")
 _DEFAULT_PORTS = {"http": 80, "https": 443}

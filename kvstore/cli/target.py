@@ -72,6 +72,7 @@ class Target:
     cert_file: str | None = None
     key_file: str | None = None
     token: str | None = field(default=None, repr=False)  # the content of a token file that can be read only once
+    restores: bool = False  # see Credentials
 
     @property
     def json(self) -> bool:
@@ -81,7 +82,9 @@ class Target:
     def credentials(self) -> Credentials:
         from kvstore.client.credentials import Credentials
 
-        return self._build(Credentials)
+        credentials = self._build(Credentials)
+        credentials.restores = self.restores
+        return credentials
 
     @property
     def endpoints(self) -> tuple[str, ...]:
@@ -92,7 +95,9 @@ class Target:
         with importing():
             from kvstore.client import Client
 
-        return self._build(Client, keyspace=self.keyspace, timeout=self.timeout or OPERATION_SECONDS)
+        client = self._build(Client, keyspace=self.keyspace, timeout=self.timeout or OPERATION_SECONDS)
+        client._credentials.restores = self.restores  # applications have no use for an argument
+        return client
 
     def _build[R](self, kind: Callable[..., R], **options: Any) -> R:
         files = {name: getattr(self, name) for name in _CREDENTIAL_FILES}

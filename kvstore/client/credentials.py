@@ -20,6 +20,7 @@ from kvstore.base.decoding import decode_text
 from kvstore.base.errors import Invalid, Unavailable
 from kvstore.base.limits import KIB
 from kvstore.base.loopback import is_loopback_address
+from kvstore.base.origins import RESTORE_HEADER
 from kvstore.wire.trust import client_context
 
 File = str | os.PathLike[str]
@@ -38,6 +39,8 @@ class TLSError(Unavailable):
 
 
 class Credentials:
+    restores = False  # they are those of a restore or import, which may use a keyspace that is closed for it
+
     def __init__(
         self,
         endpoints: Sequence[str] = (),
@@ -110,11 +113,12 @@ class Credentials:
         return problem if self.tls or not problem else f"credentials need TLS beyond loopback, but {problem}"
 
     def headers(self) -> dict[str, str]:
-        """The Authorization header, if any, with the token file's current content."""
+        """Those that identify the caller, with the token file's current content."""
         with suppress(InvalidCredentials, OSError):
             if self._token_file is not None and self._token_file.is_file():  # a pipe can be read only once
                 self._token = _read_token(self._token_file)
-        return {"Authorization": f"Bearer {self._token}"} if self._token else {}
+        headers = {RESTORE_HEADER: "1"} if self.restores else {}
+        return headers | {"Authorization": f"Bearer {self._token}"} if self._token else headers
 
     def ssl_context_for(self, address: str) -> ssl.SSLContext | None:
         """None if the connection to HOST:PORT is unencrypted. Raises InvalidCredentials."""

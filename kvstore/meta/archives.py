@@ -2,7 +2,8 @@
 
 Keys in the system keyspace: `archives/LOCATION`, which only serve monitoring, and `ancestors`: the clusters that this
 one was restored from, whose archives it may continue. `origins` says when each restore or recovery began.
-`restoring` has the keyspaces whose restore has not finished.
+`restoring` has the keyspaces of unfinished restores that began before CLOSED_RESTORES, or with a kvctl of before it.
+They stay open, because they may be in use. Other restores set `Tenant.restoring`.
 
 Invariant: a record holds times, not ages, so an age keeps growing while its follower is silent.
 Invariant: a follower reports ages, so its clock is never compared with a node's.
@@ -133,7 +134,7 @@ def with_origins(old: Iterable[Origin], new: Iterable[Origin]) -> list[Origin]:
     return sorted(by_cluster.values(), key=lambda one: one.began_ms)[-ANCESTORS_MAX:]
 
 
-def read_restoring(meta: ShardState) -> set[int]:
+def read_open_restores(meta: ShardState) -> set[int]:
     """The keyspaces' numbers. Some may have been deleted."""
     return set(_read_list(meta, RESTORING_KEY, list[int]))
 

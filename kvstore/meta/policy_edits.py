@@ -130,6 +130,11 @@ def set_limits(policy: Policy, entries: Iterable[TenantEntry], numbers: Mapping[
     return replace(policy, tenants=tenants)
 
 
+def set_restoring(policy: Policy, number: int, *, restoring: bool) -> Policy:
+    tenants = {**policy.tenants, number: replace(policy.tenants.get(number, Tenant()), restoring=restoring)}
+    return replace(policy, tenants={key: one for key, one in tenants.items() if one != Tenant()})
+
+
 def restrictions(name: str, old: Tenant, new: Tenant) -> Iterator[str]:
     """What a keyspace's applications lose by its new settings, whatever its usage."""
     if new.suspended and not old.suspended:
@@ -147,5 +152,5 @@ def limits_by_name(policy: Policy, numbers: Mapping[str, int]) -> tuple[TenantEn
     return tuple(
         TenantEntry(name, **settings_of(tenant))
         for name, number in sorted(numbers.items())
-        if (tenant := policy.tenants.get(number, Tenant())) != Tenant() and not tenant.deleted
+        if (tenant := replace(policy.tenants.get(number, Tenant()), restoring=False)) != Tenant() and not tenant.deleted
     )

@@ -116,6 +116,7 @@ def archive_source(
             location_of(url),
             at=format_ms(at_ms),
             without_policy=selection.without_policy(whole),
+            partial=selection.renamed(restoring),
             at_resumes=time_ms is not None or selects(archive, at_ms, chosen),
             clusters=(archive.cluster_at().cluster,),
             incomplete=incomplete or (None if selection.only else shortfall(archive, time_ms, selection)),

@@ -5,17 +5,15 @@ from contextlib import aclosing
 
 from kvstore.base.text import counted, visible
 from kvstore.remote.failure import CommandFailed
-from kvstore.remote.reporting import warn
 from kvstore.restore.records import Difference, KeyspaceRestore
 
 KEY_CHARS_MAX = 80
 NAMED_MAX = 5  # keyspaces in one message
-_FAULTS: dict[Difference, str] = {"missing": "lacks {}", "foreign": "has {} of another backup"}
+_FAULTS: dict[Difference, str] = {"missing": "lacks {}", "foreign": "has {} from elsewhere"}
 
 
 class ReadBack:
     def __init__(self) -> None:
-        self.written: dict[str, int] = {}  # by keyspace: the keys that clients wrote during the restore
         self._counts: dict[str, dict[Difference, int]] = {}  # by keyspace: its faults
         self._problems: list[str] = []
 
@@ -38,24 +36,18 @@ class ReadBack:
             self._counts[part.name] = {kind: counts[kind] for kind in faults}
             said = " and ".join(f"{_FAULTS[kind].format(keys(kind))} {example(kind)}" for kind in faults)
             self._problems.append(f"keyspace {part.name} {said}")
-        if counts["written"]:
-            self.written[part.name] = counts["written"]
-            warn(
-                f"keyspace {part.name} differs from the backup in {keys('written')} that clients wrote "
-                f"during the restore {example('written')}"
-            )
 
     def has_failed(self, keyspace: str) -> bool:
         return keyspace in self._counts
 
     def conclude(self) -> None:
-        """Raise CommandFailed unless each keyspace held its source, apart from clients' writes and expired keys."""
+        """Raise CommandFailed unless each keyspace held its source, apart from expired keys."""
         if self._problems:
             more = len(self._problems) - NAMED_MAX
             raise CommandFailed(
                 "INCOMPLETE",
                 "; ".join(self._problems[:NAMED_MAX]) + (f"; and {more} more" if more > 0 else ""),
-                hint="a client or another restore changed it meanwhile; stop that, delete the keyspace, and restore it "
-                "again with --only, or accept it with kvctl keyspaces end-restore",
+                hint="something else changed it, such as another restore; delete the keyspace and restore it again "
+                "with --only, or open it as it is with kvctl keyspaces end-restore",
                 fields={"differences": self._counts},
             )

@@ -34,6 +34,7 @@ class Source:
     at_resumes: bool = False  # likewise: whether that time, as --at, selects the same cuts again
     clusters: tuple[str, ...] = ()  # likewise: those that it belongs to, besides the manifest's
     incomplete: CommandFailed | None = None  # names what is missing; raised once all else is restored
+    partial: list[str] = field(default_factory=list)  # the keyspaces that were copied during an unfinished restore
     without_policy: list[str] = field(default_factory=list)  # see Selection
 
 
@@ -80,6 +81,7 @@ def backup_source(path: str, store: Store, selection: Selection, show: ShowProgr
         manifest.checksum,
         began_ms,
         incomplete=incomplete,
+        partial=selection.renamed(restoring),
         without_policy=without_policy,
     )
 
@@ -114,5 +116,5 @@ def partly_restored(keyspaces: list[str], remedy: str) -> CommandFailed | None:
     """Warns at once, and returns the error for the end of the restore."""
     note_restoring(keyspaces)
     message = f"copied during an unfinished restore, so keys may be missing: {', '.join(keyspaces[:20])}"
-    hint = f"all that was copied is restored; for the rest, delete those keyspaces and {remedy}"
+    hint = f"those keyspaces stay closed: delete them and {remedy}, or open them with kvctl keyspaces end-restore"
     return CommandFailed("INCOMPLETE", message, hint=hint, fields={"restoring": keyspaces}) if keyspaces else None

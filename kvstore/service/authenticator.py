@@ -35,6 +35,7 @@ class Caller(msgspec.Struct, frozen=True, gc=False):
     expires_ms: int = 0  # of the certificate
     peer: bool = False  # another node, acting for `name`
     port: int = 0  # tells connections apart; set only where a snapshot can be taken
+    restores: bool = False  # it says that it is a restore or import; the gate checks that it may be one
 
 
 ANONYMOUS = Caller()

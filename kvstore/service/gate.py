@@ -4,11 +4,12 @@ Invariant: the gate runs before a write is proposed, never in apply, so its refu
 Invariant: no caller reads or writes the system keyspace, which holds the credentials.
 Invariant: only peers send operations that are not in `traits.PUBLIC`. A node never forwards a client's, because it
            admits a frame before forwarding it.
+Invariant: a keyspace that is being restored admits only a restore, and the pins of backups, which copy its mark.
 """
 
 from collections.abc import Sequence
 
-from kvstore.base.errors import Forbidden, KeyspaceSuspended, NotActive
+from kvstore.base.errors import Forbidden, KeyspaceRestoring, KeyspaceSuspended, NotActive
 from kvstore.base.ids import SYSTEM_KEYSPACE
 from kvstore.operations import Mutation, ReadOperation
 from kvstore.operations.snapshots import RenewSnapshot, TakeSnapshot
@@ -47,10 +48,22 @@ class Gate:
             raise Forbidden("the system keyspace is reserved for the store")
         if not forwarded:
             try:
-                self.tenants.admit(keyspace, operations, write=write)
-            except KeyspaceSuspended, NotActive:  # an administrator can still back it up, which needs a snapshot
-                pins_only = all(isinstance(one, TakeSnapshot | RenewSnapshot) for one in operations)
-                if not pins_only or (self.authorizer is not None and not self.authorizer.may_back_up(caller, keyspace)):
+                try:
+                    self.tenants.admit(keyspace, operations, write=write)
+                except KeyspaceRestoring:
+                    if not (self._is_restore(caller, keyspace) or self._is_backup(caller, keyspace, operations)):
+                        raise
+                    self.tenants.admit(keyspace, operations, write=write, unfinished=True)
+            except KeyspaceSuspended, NotActive:  # an administrator can still back it up
+                if not self._is_backup(caller, keyspace, operations):
                     raise
                 if self.tenants.is_standby:  # it may be between two cuts
                     raise
+
+    def _is_restore(self, caller: Caller, keyspace: int) -> bool:
+        return caller.restores and (self.authorizer is None or self.authorizer.may_restore(caller, keyspace))
+
+    def _is_backup(self, caller: Caller, keyspace: int, operations: Sequence[Mutation | ReadOperation]) -> bool:
+        """A backup needs only a snapshot from the gate."""
+        pins_only = all(isinstance(one, TakeSnapshot | RenewSnapshot) for one in operations)
+        return pins_only and (self.authorizer is None or self.authorizer.may_back_up(caller, keyspace))

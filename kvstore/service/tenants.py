@@ -1,4 +1,4 @@
-"""Enforces the cluster's role and each keyspace's suspension, alarms, quota and rate limit, on the receiving node.
+"""Enforces the cluster's role and each keyspace's restore, suspension, alarms and limits, on the receiving node.
 
 Invariant: the router retries none of the codes raised here, so a refused request never reaches a shard.
 Invariant: only admitted operations use up the rate limit or an overdraft.
@@ -13,6 +13,7 @@ from collections.abc import Callable, Sequence
 from kvstore.admin.tenant_usage import KEYSPACE_LEASES_MAX, Meter, Meters
 from kvstore.base.errors import (
     CorruptAlarm,
+    KeyspaceRestoring,
     KeyspaceSuspended,
     KVError,
     NoSpaceAlarm,
@@ -37,6 +38,7 @@ RETRY_STEP_MS = 50  # few distinct delays, so that REST can reuse rendered refus
 RENEWALS_PER_SECOND_MIN = 1_000  # what a node admits for a keyspace beside its rate limit, however low that is
 RENEWALS_PER_LEASE = 2  # added per second: clients renew at a third of the TTL, which is at least 2 s in etcd
 CUTS_PER_SECOND = 20  # that a node takes or checks for a keyspace, beside its rate limit
+_RESTORING = "a restore or import into the keyspace has not finished"
 _CUTS = frozenset({TakeCut, CheckCut})
 _CHANGES = traits.kinds_with(lambda row: row.access in ("write", "admin")) - traits.RENEWALS
 
@@ -128,14 +130,16 @@ class Tenants:
     def unlimited(cls) -> Tenants:
         return cls(PolicyCache(), Meters(), lambda: 0)
 
-    def admit(self, keyspace: int, operations: Sequence[Operation], *, write: bool) -> None:
-        """Charge the operations to the keyspace, or raise KVError."""
+    def admit(self, keyspace: int, operations: Sequence[Operation], *, write: bool, unfinished: bool = False) -> None:
+        """Charge the operations to the keyspace, or raise KVError. `unfinished`: they may use a restore in progress."""
         tenant = None
         if (policy := self._policy.current) is not None:
             if (policy.site.role != "active" or policy.site.archive) and keyspace != policy.site.locks:
                 self._policy.require_serving()
             tenant = policy.tenants.get(keyspace)
-        if tenant is not None and tenant.deleted:
+        if tenant is not None and (tenant.deleted or (tenant.restoring and not unfinished)):
+            if not tenant.deleted:
+                raise KeyspaceRestoring(_RESTORING)
             for buckets in (self._limits, self.buckets, self._renewals, self._extensions, self._cuts):
                 buckets.pop(keyspace, None)
             raise NotFound("the keyspace was deleted")
@@ -163,13 +167,15 @@ class Tenants:
         meter.admitted += cost
 
     def active(self, keyspace: int) -> Tenant:
-        """The keyspace's settings. Raises KVError if it is deleted or suspended, or if the cluster is not active."""
+        """The keyspace's settings. Raises KVError unless it and the cluster serve clients."""
         policy = self._policy.current or Policy()
         if (policy.site.role != "active" or policy.site.archive) and keyspace != policy.site.locks:
             self._policy.require_serving()
         tenant = policy.tenants.get(keyspace, Tenant())
         if tenant.deleted:
             raise NotFound("the keyspace was deleted")
+        if tenant.restoring:
+            raise KeyspaceRestoring(_RESTORING)
         if tenant.suspended:
             raise self._suspended()
         return tenant

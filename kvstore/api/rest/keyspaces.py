@@ -7,7 +7,7 @@ from aiohttp import web
 
 from kvstore.api.http.body import BodyReader, decode_json
 from kvstore.api.http.encoding import document
-from kvstore.api.http.identity import principal_of
+from kvstore.api.http.identity import caller_of, principal_of
 from kvstore.api.rest.arguments import decode_name, query_of, segment_of
 from kvstore.base import documents
 from kvstore.base.documents.fields import about
@@ -104,6 +104,8 @@ class KeyspaceEndpoint:
         data = await self._bodies.read(request, _BODY_BYTES_MAX, "body")
         settings = _given(decode_json(_decode, data or b"{}", "body"))
         factor = settings.pop("replication_factor", None)
+        if caller_of(request).restores:
+            settings["restoring"] = True
         return document(request, await self._keyspaces.create(name, factor, settings))
 
 

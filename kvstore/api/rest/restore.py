@@ -1,6 +1,6 @@
 """POST /v1/restore/{keyspace} writes a backup's records back, restores leases and attaches keys to them.
 
-PUT and DELETE mark the start and the end of a restore, so that part of a backup is never taken for all of it.
+PUT closes the keyspace to clients and DELETE opens it, so that part of a backup is never taken for all of it.
 
 Invariant: a key is attached only while it has its restored revision, so a repeated request changes nothing.
 Invariant: an etcd keyspace takes back any value that one can hold, because its limit may have been lowered since.
@@ -73,7 +73,7 @@ class RestoreEndpoint:
         is_etcd = self._service.max_request_bytes(keyspace) > 0
         steps = _decode_restore(body, self._limits.raised_to(ETCD_REQUEST_BYTES_MAX) if is_etcd else self._limits)
         operation, lease_steps = await self._bodies.parse(request, len(body), steps, self._service.slices(keyspace))
-        service = self._service.acting_for(caller_of(request))
+        service = self._as_restore(request)
         result = single(await service.execute(keyspace, [operation], timeout_ms=timeout_ms))
         assert type(result) is Restored, f"a restore was answered by {type(result).__name__}"
         await _restore_leases(service, keyspace, lease_steps, timeout_ms)
@@ -83,10 +83,14 @@ class RestoreEndpoint:
         keyspace = decode_name(segment_of(request, 3), "keyspace")
         timeout_ms = timeout_of(request, query_of(request, frozenset({"timeout_ms"})), self._limits)
         # An empty restore changes nothing, but is authorized, audited and limited like any other.
-        service = self._service.acting_for(caller_of(request))
-        single(await service.execute(keyspace, [Restore(0, b"", 0, [])], timeout_ms=timeout_ms))
-        await self._archives.set_restoring(keyspace, restoring=request.method == "PUT")
-        return document(request, documents.RestoreMark(name=keyspace, restoring=request.method == "PUT"))
+        single(await self._as_restore(request).execute(keyspace, [Restore(0, b"", 0, [])], timeout_ms=timeout_ms))
+        restoring = request.method == "PUT"
+        # A restore whose other calls do not identify themselves would lock itself out.
+        await self._archives.set_restoring(keyspace, restoring=restoring, closes=caller_of(request).restores)
+        return document(request, documents.RestoreMark(name=keyspace, restoring=restoring))
+
+    def _as_restore(self, request: web.Request) -> DataService:
+        return self._service.acting_for(msgspec.structs.replace(caller_of(request), restores=True))
 
 
 def _decode_restore(body: bytes, limits: Limits) -> Steps[tuple[Restore, list[Mutation]]]:

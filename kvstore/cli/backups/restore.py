@@ -72,7 +72,7 @@ async def restore(
 
     PATH is a directory, a .tar file or s3://BUCKET/PREFIX. It is verified first, and each keyspace is compared with it
     afterwards. The cluster can have any number of nodes. Rerun the command to resume an interrupted restore; for an
-    archive, with the --at that it printed. Do not write to these keyspaces until it finishes; others are unaffected.
+    archive, with the --at that it printed. Until it finishes, these keyspaces refuse clients.
     """
     if with_settings and (only or new_name):
         raise click.UsageError("--settings affects the whole cluster, so it cannot be combined with --only or --as")
@@ -84,7 +84,7 @@ async def restore(
     _refuse_etcd_snapshot(path)
     advice = "select keyspaces with --only, and rename one with --as"
     refuse_unused_options(target, path, storage, (new_name,) if new_name else only, advice)
-    begun = time.monotonic()
+    target, begun = replace(target, restores=True), time.monotonic()
     selection = Selection(only, new_name, credentials=not no_credentials, limits=not no_limits, settings=with_settings)
     with ExitStack() as stack:
         store = open_location(path, storage)
@@ -157,7 +157,6 @@ def _print_summary(
                 "expiring": manifest.expiring,
                 "bytes": manifest.size,
                 "revisions": run.floors,
-                "written_meanwhile": run.read_back.written,
                 **skipped,
                 **({"time_command": run.time_command} if run.time_command else {}),
                 **policy_counts(manifest),

@@ -113,9 +113,9 @@ def unfinished_restores(evidence: Evidence) -> Iterator[Finding]:
                 check="restore_unfinished",
                 level=WARNING,
                 what=f"a restore or etcd import into keyspace {name} has not finished",
-                why="the keyspace may hold only part of its keys, and so may its backups",
+                why="the keyspace may hold only part of its keys, so the restore keeps it closed to clients",
                 next=[
                     "unless it is still running, repeat the kvctl restore or import command",
-                    f"to keep the keyspace as it is: kvctl keyspaces end-restore {name}",
+                    f"to open the keyspace as it is: kvctl keyspaces end-restore {name}",
                 ],
             )
