@@ -189,6 +189,11 @@ class Tenants:
             return Unavailable("the keyspace is suspended, but this node's policy may be outdated; try another node")
         return KeyspaceSuspended("the keyspace is suspended")
 
+    def require_restored(self, keyspace: int) -> None:
+        """Raises KeyspaceRestoring."""
+        if (self._policy.current or Policy()).tenants.get(keyspace, Tenant()).restoring:
+            raise KeyspaceRestoring(_RESTORING)
+
     def is_etcd(self, keyspace: int) -> bool:
         policy = self._policy.current
         return policy is not None and (tenant := policy.tenants.get(keyspace)) is not None and tenant.etcd

@@ -42,7 +42,10 @@ def meanwhile(monkeypatch, action, *, before=False):
 
 
 def in_copy(ctl, change):
+    """An operator opens the keyspace too early, and a client changes it."""
+
     def action():
+        ctl("keyspaces", "end-restore", "copy")
         with SyncClient(ctl.endpoints, keyspace="copy") as kv:
             change(kv)
 
@@ -66,14 +69,14 @@ def test_a_keyspace_that_was_created_again_fails_the_restore(ctl, monkeypatch):
     failed = ctl("restore", "monday", "--as", "copy", "-o", "json", exit_code=1)
     assert json.loads(failed.stderr)["differences"] == {"copy": {"missing": 3}}
     assert is_marked(ctl)
-    assert ctl.json("restore", "monday", "--as", "copy")["written_meanwhile"] == {}
+    ctl("restore", "monday", "--as", "copy")
     assert not is_marked(ctl)
 
 
 def test_two_backups_in_one_keyspace_are_not_both_reported_as_restored(ctl, monkeypatch):
     meanwhile(monkeypatch, lambda: ctl("restore", "tuesday", "--as", "copy"), before=True)
     said = ctl.error("restore", "monday", "--as", "copy", exit_code=1)
-    assert "keyspace copy has 2 keys of another backup (the first is 'b')" in said
+    assert "keyspace copy has 2 keys from elsewhere (the first is 'b')" in said
     assert is_marked(ctl)
 
 
@@ -90,9 +93,8 @@ def test_expired_keys_are_not_missed(ctl, monkeypatch):
     assert not is_marked(ctl)
 
 
-def test_writes_of_clients_are_kept_and_reported(ctl, monkeypatch):
+def test_writes_of_clients_fail_the_restore(ctl, monkeypatch):
     meanwhile(monkeypatch, in_copy(ctl, lambda kv: kv.put_many([(b"\x1b\xff", "v"), ("c", "v"), ("e", "v")])))
-    done = ctl("restore", "monday", "--as", "copy", "-o", "json")
-    assert json.loads(done.stdout)["written_meanwhile"] == {"copy": 3}
-    assert "in 3 keys that clients wrote during the restore (the first is '\\x1b\\xff')" in done.stderr
-    assert not is_marked(ctl)
+    said = ctl.error("restore", "monday", "--as", "copy", exit_code=1)
+    assert "has 3 keys from elsewhere (the first is '\\x1b\\xff')" in said
+    assert is_marked(ctl)

@@ -124,6 +124,7 @@ class Snapshots:
         except KVError as error:
             self._authenticator.denied(call.caller, PATH, error)
             raise
+        call.service.require_restored(call.keyspace)
 
     async def _run(self, call: Call, route: Route, stream: Stream) -> None:
         for _ in range(SOURCES_MAX):
