@@ -6,14 +6,15 @@ Invariant: the chain and the increments of at most one keyspace are in memory or
 
 import hashlib
 import time
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
+from itertools import pairwise
 from pathlib import Path
 
 from msgspec.structs import replace
 
 from kvstore import __version__
-from kvstore.archive.catalog import NoArchive
+from kvstore.archive.catalog import Chain, NoArchive
 from kvstore.archive.cuts import HISTORIES, ClusterManifest
 from kvstore.archive.histories import histories_in
 from kvstore.archive.merge import Merge
@@ -27,7 +28,7 @@ from kvstore.backup.piece import PieceInfo
 from kvstore.backup.piece_files import PARALLEL, Advance
 from kvstore.backup.scratch import ScratchFailed
 from kvstore.backup.store import Store
-from kvstore.base.policy_document import PolicyDocument
+from kvstore.base.policy_document import CredentialEntry, PolicyDocument
 from kvstore.base.times import format_ms
 from kvstore.meta.desired_state import FACTOR_PREFIX
 from kvstore.remote import failure
@@ -38,16 +39,18 @@ from kvstore.restore.cuts import (
     Chosen,
     check_newest,
     choose_cuts,
+    lacking_at,
     naming_intact,
     pruned,
     selects,
     shortfall,
+    stale,
     stop_if_interrupted,
     warn_of_newer_data,
-    warn_of_unknown_keyspaces,
-    warn_of_unseen_deletions,
+    warn_of_successor,
 )
-from kvstore.restore.records import KeyspaceSource
+from kvstore.restore.records import KeyspaceSource, aged
+from kvstore.restore.revocations import unrevoked
 from kvstore.restore.scope import Selection
 from kvstore.restore.source import Source, partly_restored
 
@@ -83,7 +86,10 @@ def archive_source(
         with suppress(BackupDamaged):  # whatever the clocks say, a write that this restore has seen came before it
             began_ms = max(began_ms, archive.latest_ms())
     cluster = archive.cluster_at(time_ms)
-    whole = _manifest(cluster, chosen)
+    credentials = cluster.policy.credentials
+    if selection.is_full and selection.credentials:
+        credentials = unrevoked(location, archive, cluster)
+    whole = _manifest(cluster, chosen, credentials)
     manifest = selection.of(whole)
     loader = _Loader(archive, parallel_for(url))
     contents = [_Merged(one, loader) for one in chosen]
@@ -98,11 +104,14 @@ def archive_source(
     if at_ms is None:
         at_ms = manifest.ended_ms if selection.only else max(manifest.ended_ms, cluster.time_ms)
         check_newest(archive, chosen, at_ms)
-    elif not selection.only:
-        warn_of_unknown_keyspaces(archive, at_ms)
-    else:
-        warn_of_unseen_deletions(archive, [one.cut for one in chosen], at_ms)
-    warn_of_newer_data(archive, [one.cut for one in chosen], time_ms)
+        warn_of_newer_data(archive, [one.cut for one in chosen], None)
+    lacking = lacking_at(archive, [one.cut for one in chosen], at_ms, selection)
+    if time_ms is not None:
+        warn_of_successor(archive)
+        if lacking and not selection.allow_stale:
+            raise stale(lacking)
+        for text in lacking:
+            warn(text)
     restoring = [one.cut.keyspace.name for one in chosen if one.cut.keyspace.restoring]
     incomplete = partly_restored(restoring, "restore a time before that restore began")
     try:
@@ -115,9 +124,10 @@ def archive_source(
             cuts,
             location_of(url),
             at=format_ms(at_ms),
-            without_policy=selection.without_policy(whole),
+            without_grants=selection.without_grants(whole),
             partial=selection.renamed(restoring),
             at_resumes=time_ms is not None or selects(archive, at_ms, chosen),
+            is_stale=bool(lacking),
             clusters=(archive.cluster_at().cluster,),
             incomplete=incomplete or (None if selection.only else shortfall(archive, time_ms, selection)),
         )
@@ -145,7 +155,7 @@ def _highest_revisions(location: Store, chosen: ArchiveView) -> dict[str, tuple[
     return found
 
 
-def _manifest(cluster: ClusterManifest, chosen: list[Chosen]) -> Manifest:
+def _manifest(cluster: ClusterManifest, chosen: list[Chosen], credentials: tuple[CredentialEntry, ...]) -> Manifest:
     """Without pieces or checksum."""
     keyspaces = []
     for one in chosen:
@@ -172,7 +182,14 @@ def _manifest(cluster: ClusterManifest, chosen: list[Chosen]) -> Manifest:
         keyspaces=tuple(keyspaces),
         settings=cluster.settings,
         pieces=(),
-        stored_policy=PolicyDocument(cluster.policy.credentials, tenants),
+        stored_policy=PolicyDocument(credentials, tenants),
+    )
+
+
+def _with_downtime(chain: Chain) -> Chain:
+    """A follower vouches only for the time that it has measured. Its outages count towards TTLs too."""
+    return chain[0], *(
+        replace(cut, elapsed_ms=max(cut.elapsed_ms, cut.time_ms - before.time_ms)) for before, cut in pairwise(chain)
     )
 
 
@@ -188,7 +205,7 @@ class _Loader:
         if self._held is None or self._held[0] is not chosen:
             self.release()
             chain = self._archive.chain(chosen.series, chosen.cut.number)
-            self._held = chosen, Merge(self._archive.store, chain, parallel=self._parallel)
+            self._held = chosen, Merge(self._archive.store, _with_downtime(chain), parallel=self._parallel)
         return self._held[1]
 
     def release(self) -> None:
@@ -209,8 +226,9 @@ class _Merged:
         merge.load(advance)
         return merge
 
-    def rows(self) -> Iterator[Row]:
-        return self._loaded().rows()
+    def rows(self, now_ms: Callable[[], int] | None = None) -> Iterator[Row]:
+        cut = self._chosen.cut
+        return aged(self._loaded().rows(), cut.time_ms + cut.read_ms, now_ms)
 
     def leases(self) -> list[LeaseGrant]:
         return self._loaded().leases()  # loading after the grants would use up their TTLs

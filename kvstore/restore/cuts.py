@@ -78,7 +78,7 @@ def choose_cuts(archive: ArchiveView, time_ms: int | None, only: tuple[str, ...]
             )
     chosen, subject = [], None
     try:
-        for subject in sorted(set(only)) or archive.keyspaces(time_ms):
+        for subject in sorted(set(only) or {*archive.keyspaces(time_ms), *_awaiting_base(archive, time_ms)}):
             with naming_intact(archive, subject, time_ms):
                 chosen.append(_choose(archive, subject, time_ms))
         if not chosen:
@@ -96,6 +96,16 @@ def choose_cuts(archive: ArchiveView, time_ms: int | None, only: tuple[str, ...]
     return chosen
 
 
+def _awaiting_base(archive: ArchiveView, time_ms: int | None) -> list[str]:
+    """For a restore without --at: the keyspaces whose newest cut is still the former site's, or a lost cluster's."""
+    newest, owner = {span.keyspace.name: span for span in archive.spans()}, archive.cluster_at().cluster
+    return [
+        name
+        for name in (archive.without_cut() if time_ms is None else ())
+        if (span := newest.get(name)) and (span.ended == REPLACED if span.ended else span.keyspace.cluster != owner)
+    ]
+
+
 def _choose(archive: ArchiveView, keyspace: str, time_ms: int | None) -> Chosen:
     series, number = archive.locate(keyspace, time_ms)
     chain = archive.chain(series, number)
@@ -111,10 +121,31 @@ def selects(archive: ArchiveView, time_ms: int, chosen: list[Chosen]) -> bool:
         return False
 
 
+def lacking_at(archive: ArchiveView, cuts: list[Cut], time_ms: int, selection: Selection) -> list[str]:
+    """How a restore of these cuts may differ from the cluster of that time."""
+    unknown = _unseen_deletions(archive, cuts, time_ms) if selection.only else _unknown_keyspaces(archive, time_ms)
+    return [*unknown, *_early_ends(archive, cuts, time_ms)]
+
+
+def stale(lacking: list[str]) -> CommandFailed:
+    more = f"; and {len(lacking) - 3} more" if lacking[3:] else ""
+    hint = "nothing was restored; --allow-stale accepts that, and kvctl archive list shows the restorable ranges"
+    return CommandFailed("STALE", "; ".join(lacking[:3]) + more, hint=hint, fields={"lacking": lacking})
+
+
 def warn_of_newer_data(archive: ArchiveView, cuts: list[Cut], time_ms: int | None) -> None:
-    """A keyspace's cuts end or pause if they kept failing, if the follower stopped, or if --only left it out."""
+    warn_of_successor(archive)
+    for text in _early_ends(archive, cuts, time_ms):
+        warn(text)
+
+
+def warn_of_successor(archive: ArchiveView) -> None:
     if successor := archive.cluster_at().successor:
         warn(f"the times of this history may come from a wrong clock; newer cuts are in history {successor}")
+
+
+def _early_ends(archive: ArchiveView, cuts: list[Cut], time_ms: int | None) -> Iterator[str]:
+    """A keyspace's cuts end or pause if they kept failing, if the follower stopped, or if --only left it out."""
     cluster = archive.cluster_at(time_ms)
     wanted_ms = time_ms or max(cluster.time_ms, *(span.to_ms for span in archive.spans()))
     for cut in cuts:
@@ -122,34 +153,34 @@ def warn_of_newer_data(archive: ArchiveView, cuts: list[Cut], time_ms: int | Non
         is_followed = not cluster.only or keyspace.name in cluster.only
         lag_ms = cluster.usual_lag_ms if is_followed and time_ms is None else LAG_MARGIN_MS  # behind other keyspaces
         if end_ms + lag_ms < wanted_ms:
-            warn(
+            yield (
                 f"keyspace {keyspace.name!r} was archived only until {format_ms(end_ms)}, "
                 f"so it lacks any writes from then until {format_ms(wanted_ms)}"
             )
 
 
-def warn_of_unknown_keyspaces(archive: ArchiveView, time_ms: int) -> None:
+def _unknown_keyspaces(archive: ArchiveView, time_ms: int) -> Iterator[str]:
     """For a restore of all keyspaces, if the archive cannot tell which existed at the time."""
     if names := archive.maybe_pruned(time_ms):
-        warn(f"left out, because any cuts of that time are pruned: {', '.join(names[:20])}")
+        yield f"left out, because any cuts of that time are pruned: {', '.join(names[:20])}"
     cluster = archive.cluster_at(time_ms)
     later = archive.unseen_change(cluster)
     if later and later.unseen_from_ms is not None and later.unseen_from_ms + LAG_MARGIN_MS < time_ms:
         created = sorted(name for series, name in later.keyspaces.items() if series not in cluster.keyspaces)
-        warn(
+        yield (
             "keyspaces, credentials, limits or settings changed while nothing was archived, from "
             f"{format_ms(later.unseen_from_ms)} to {format_ms(later.time_ms)}; the restore has those of before"
             + (f", and lacks the new keyspaces {', '.join(created[:20])}" if created else "")
         )
 
 
-def warn_of_unseen_deletions(archive: ArchiveView, cuts: list[Cut], time_ms: int) -> None:
+def _unseen_deletions(archive: ArchiveView, cuts: list[Cut], time_ms: int) -> Iterator[str]:
     """For a restore with --only. By that time, the name may have belonged to another keyspace, or to none."""
     later = archive.unseen_change(archive.cluster_at(time_ms))
     if later and later.unseen_from_ms is not None and later.unseen_from_ms + LAG_MARGIN_MS < time_ms:
         for keyspace in (cut.keyspace for cut in cuts):
             if keyspace.series not in later.keyspaces and (not later.only or keyspace.name in later.only):
-                warn(
+                yield (
                     f"keyspace {keyspace.name!r} was deleted or replaced while nothing was archived, from "
                     f"{format_ms(later.unseen_from_ms)} to {format_ms(later.time_ms)}; the restore has that of before"
                 )
@@ -183,7 +214,7 @@ def check_newest(archive: ArchiveView, chosen: list[Chosen], newest_ms: int) -> 
 
 def shortfall(archive: ArchiveView, time_ms: int | None, selection: Selection) -> CommandFailed | None:
     """The error that ends a restore of all keyspaces, after the rest is written."""
-    if missing := archive.without_cut(time_ms):
+    if missing := sorted(set(archive.without_cut(time_ms)).difference(_awaiting_base(archive, time_ms))):
         message = f"not restored, because the first base was never completed: {', '.join(missing[:20])}"
         return CommandFailed("INCOMPLETE", message, hint="all else is restored", fields={"missing": missing})
     cluster = archive.cluster_at(time_ms)

@@ -4,7 +4,7 @@ Invariant: a source is returned only after everything that it will supply has be
 """
 
 import time
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from dataclasses import dataclass, field
 
 from kvstore.backup.changes import Row
@@ -17,7 +17,7 @@ from kvstore.backup.store import Store
 from kvstore.backup.verify import verify
 from kvstore.remote.failure import CommandFailed
 from kvstore.remote.reporting import ShowProgress, counting, warn
-from kvstore.restore.records import KeyspaceSource
+from kvstore.restore.records import KeyspaceSource, aged
 from kvstore.restore.scope import Selection
 
 
@@ -32,10 +32,11 @@ class Source:
     location: str = ""  # likewise: its name in the cluster
     at: str = ""  # likewise: the time that is restored
     at_resumes: bool = False  # likewise: whether that time, as --at, selects the same cuts again
+    is_stale: bool = False  # likewise: whether it lacks keyspaces or changes of that time
     clusters: tuple[str, ...] = ()  # likewise: those that it belongs to, besides the manifest's
     incomplete: CommandFailed | None = None  # names what is missing; raised once all else is restored
     partial: list[str] = field(default_factory=list)  # the keyspaces that were copied during an unfinished restore
-    without_policy: list[str] = field(default_factory=list)  # see Selection
+    without_grants: list[str] = field(default_factory=list)  # see Selection
 
 
 @dataclass(frozen=True, slots=True)
@@ -43,10 +44,10 @@ class _Pieces:
     store: Store
     pieces: list[PieceInfo]
 
-    def rows(self) -> Iterator[Row]:
+    def rows(self, now_ms: Callable[[], int] | None = None) -> Iterator[Row]:
         for piece in self.pieces:
             for block in PieceFile(self.store, piece).blocks():
-                yield from block
+                yield from aged(block, piece.header.taken_ms, now_ms)
 
     def leases(self) -> list[LeaseGrant]:
         files = [PieceFile(self.store, piece) for piece in self.pieces if piece.leases]
@@ -66,7 +67,7 @@ def backup_source(path: str, store: Store, selection: Selection, show: ShowProgr
         note_per_shard(manifest)
     torn = [name for name in manifest.without_snapshot if not selection.only or name in selection.only]
     restoring = [name for name in manifest.restoring if not selection.only or name in selection.only]
-    manifest, without_policy = selection.of(manifest), selection.without_policy(manifest)
+    manifest, without_grants = selection.of(manifest), selection.without_grants(manifest)
     keyspaces = []
     for keyspace in manifest.keyspaces:
         pieces = [piece for piece in manifest.pieces if piece.header.keyspace == keyspace.number]
@@ -82,7 +83,7 @@ def backup_source(path: str, store: Store, selection: Selection, show: ShowProgr
         began_ms,
         incomplete=incomplete,
         partial=selection.renamed(restoring),
-        without_policy=without_policy,
+        without_grants=without_grants,
     )
 
 

@@ -69,7 +69,7 @@ def test_it_is_verified_and_restored(tmp_path):
     OFFLINE("archive", "verify", copy)
     with ThreadedCluster(1) as cluster:
         ctl = Kvctl(cluster.endpoints[0])
-        ctl("restore", copy)
+        ctl("restore", copy, "--keep-expired")
         assert [item.key for item in cluster.sync_client().scan()] == [b"l", b"t", b"z"]
         assert ctl.json("get", "pod", "--keyspace", "k8s")["value"] == "2"
         rows = [(row["name"], row["kind"], row["quota_bytes"]) for row in ctl.json("keyspaces")]

@@ -1,6 +1,7 @@
 """`kvctl restore` and `kvctl archive verify` on handmade archives."""
 
 import json
+import time
 from pathlib import Path
 from unittest.mock import Mock
 
@@ -8,6 +9,7 @@ import pytest
 
 from kvstore.archive import cuts, retention
 from kvstore.archive.catalog import Archive
+from kvstore.archive.series_writer import REPLACED
 from kvstore.backup.encryption import Keys
 from kvstore.backup.frames import LeaseGrant
 from kvstore.backup.manifest import KeyspaceSettings
@@ -43,7 +45,7 @@ def test_a_time_selects_the_last_cut_with_its_ttls_and_leases(ctl, made):
     shop.add({b"gone": b"1", b"timed": (b"1", 9 * HOUR_MS, 0)})
     shop.add({b"gone": None, b"held": (b"2", 0, 7)}, leases=[lease], elapsed_ms=4 * HOUR_MS)
     shop.add({b"held": None, b"timed": b"3"})
-    answer = ctl.json("restore", "arc", "--at", at(2.9), "--as", "then")
+    answer = ctl.json("restore", "arc", "--at", at(2.9), "--as", "then", "--keep-expired")
     assert answer["cuts"] == {"then": {"time": at(2), "number": 2, "keyspace": "shop"}}
     assert (answer["records"], answer["expiring"]) == (2, 2)
     assert hours_left(ctl, "then") == {"held": ("2", 2), "timed": ("1", 5)}
@@ -63,7 +65,7 @@ def test_a_whole_restore_has_the_keyspaces_limits_and_settings_of_its_time(ctl, 
     dropped.add(kind="end", reason="deleted")
     later.add({b"k": b"later"}, time_ms=NOW_MS + 3 * STEP_MS)
     made.keyspace("k8s", 3, settings=KeyspaceSettings(kind="etcd")).add({b"k": b"etcd"})
-    assert list(ctl.json("restore", "arc", "--at", at(1.5), "--settings")["cuts"]) == ["dropped", "k8s"]
+    assert list(ctl.json("restore", "arc", "--at", at(1.5))["cuts"]) == ["dropped", "k8s"]
     rows = {row["name"]: row for row in ctl.json("keyspaces")}
     assert (rows["dropped"]["quota_bytes"], rows["k8s"]["kind"], "later" in rows) == (12_345, "etcd", False)
     assert {row["name"]: row["value"] for row in ctl.json("settings")}["rebalance"] is False
@@ -100,9 +102,9 @@ def test_a_rerun_refuses_another_cut_and_resumes_the_printed_one(ctl, made, monk
 def test_a_rerun_with_a_newer_cut_keeps_no_ttl_of_the_older(ctl, made, monkeypatch):
     shop, record = made.keyspace(), Record(b"v", 1, 1, 1)
     shop.add({b"kept": (record, HOUR_MS, 0), b"longer": (record, HOUR_MS, 0), b"timed": record})
-    interrupted(ctl, monkeypatch, "restore", "arc", "--as", "retimed")
+    interrupted(ctl, monkeypatch, "restore", "arc", "--as", "retimed", "--keep-expired")
     shop.add({b"kept": record, b"longer": (record, 9 * HOUR_MS, 0), b"timed": (record, 2 * HOUR_MS, 0)})
-    ctl("restore", "arc", "--as", "retimed")
+    ctl("restore", "arc", "--as", "retimed", "--keep-expired")
     assert hours_left(ctl, "retimed") == {"kept": ("v", 0), "longer": ("v", 9), "timed": ("v", 2)}
 
 
@@ -164,19 +166,19 @@ def test_a_damaged_cluster_manifest_stops_only_a_whole_restore(ctl, offline, mad
     assert f"DAMAGED: {name}" in error and "--only restores the data" in error
     assert name in offline("archive", "verify", "arc", "-o", "json", exit_code=1).stdout
     assert name in offline("archive", "list", "arc", exit_code=1).stderr
-    for time in (), ("--at", at(1)):
-        assert ctl.json("restore", "arc", "--only", "a", "--as", next(NAMES), *time)["records"] == 1
+    for choice in (), ("--at", at(1)):
+        assert ctl.json("restore", "arc", "--only", "a", "--as", next(NAMES), *choice)["records"] == 1
 
 
-@pytest.mark.parametrize(("lost", "time"), [([1], ("--at", at(1))), ([2, 3], ()), ([1, 2, 3], ())])
-def test_missing_manifests_do_not_silently_drop_a_keyspace_or_its_newest_cuts(offline, made, lost, time):
+@pytest.mark.parametrize(("lost", "choice"), [([1], ("--at", at(1))), ([2, 3], ()), ([1, 2, 3], ())])
+def test_missing_manifests_do_not_silently_drop_a_keyspace_or_its_newest_cuts(offline, made, lost, choice):
     made.keyspace("a", 1).add()
     damaged = made.keyspace("b", 2)
     for _ in range(3):
         damaged.add()
     for number in lost:
         made.store.delete(cuts.cut_name(damaged.info.series, number))
-    assert ".json is missing" in offline.error("restore", "arc", *time, exit_code=1)
+    assert ".json is missing" in offline.error("restore", "arc", *choice, exit_code=1)
 
 
 def test_an_encrypted_archive_needs_its_key(ctl, offline, made):
@@ -319,7 +321,7 @@ def test_a_cut_that_is_pruned_during_its_restore_is_not_called_damaged(ctl, made
     assert "was pruned during the restore" in ctl("restore", "arc", "--at", at(1), exit_code=1).stderr
 
 
-@pytest.mark.parametrize("choice", [(), ("--at", at(3))])
+@pytest.mark.parametrize("choice", [(), ("--at", at(3), "--allow-stale")])
 def test_a_keyspace_that_a_later_follower_left_out_is_named_at_once(ctl, made, choice):
     dropped, kept = next(NAMES), next(NAMES)
     made.keyspace(dropped, 1).add({b"k": b"1"})
@@ -356,6 +358,8 @@ def test_a_copy_of_an_unfinished_restore_is_not_taken_for_the_whole(made, monkey
         assert "unfinished restore" in ctl("archive", "list", "later").stdout
         for place in ("partial", "later"):
             assert "INCOMPLETE" in ctl("restore", place, "--only", "shop", "--as", place, exit_code=1).stderr
+            assert f"a restore or etcd import into keyspace {place} has not finished" in findings()
+            ctl("keyspaces", "end-restore", place)
             assert ctl.json("get", "k", "--keyspace", place)["value"] == "1"
             ctl("restore", place, "--only", "default", "--as", f"other-{place}")
 
@@ -370,4 +374,61 @@ def test_a_time_after_the_last_cut_says_where_the_archive_ends(ctl, made, step):
     shop = made.keyspace(next(NAMES))
     shop.add({b"k": b"1"})
     shop.add({b"k": b"2"})
-    assert (f"archived only until {at(2)}" in ctl("restore", "arc", "--at", at(step)).stderr) == (step > 2)
+    command, ends = ("restore", "arc", "--at", at(step)), f"archived only until {at(2)}"
+    if step > 2:
+        assert ends in ctl.error(*command, exit_code=1)
+        assert shop.info.name not in ctl("keyspaces").stdout
+    printed = ctl(*command, *["--allow-stale"] * (step > 2)).stderr
+    assert (ends in printed, f"resume with --at {at(step)} --allow-stale" in printed) == (step > 2, step > 2)
+
+
+@pytest.mark.parametrize("former", ["ended", "open", "deleted"])
+def test_the_former_site_has_the_newest_cut_until_the_new_one_has_a_base(ctl, made, former):
+    shop = made.keyspace(name := next(NAMES), 1)
+    shop.add({b"k": b"former"})
+    if former != "open":
+        shop.add(kind="end", reason=REPLACED if former == "ended" else retention.DELETED, gap_from_ms=NOW_MS + STEP_MS)
+    earlier, made.cluster = (made.cluster,), "f" * 32
+    other = made.keyspace(next(NAMES), 2)
+    listed = {made.keyspace(name, 1).info.series: name, other.info.series: other.info.name}
+    made.set_cluster(NOW_MS + 2 * STEP_MS, format=cuts.LINEAGE_FORMAT, earlier=earlier, keyspaces=listed)
+    other.add(time_ms=NOW_MS + 3 * STEP_MS)
+    if former == "deleted":
+        assert f"never completed: {name}" in ctl("restore", "arc", exit_code=1).stderr
+    else:
+        assert ctl.json("restore", "arc")["cuts"][name]["time"] == at(1)
+        assert ctl.json("get", "k", "--keyspace", name)["value"] == "former"
+
+
+def test_the_whole_age_of_a_key_counts_towards_its_ttl(ctl, made):
+    """The follower was down between the cuts, and could not measure that time."""
+    shop, now_ms = made.keyspace(), time.time_ns() // 1_000_000
+    keys = {b"code": (b"v", 4 * HOUR_MS, 0), b"long": (b"v", 9 * HOUR_MS, 0), b"held": (b"v", 0, 7)}
+    leases = [LeaseGrant(7, 2 * HOUR_MS, "")]
+    shop.add(keys, leases=leases, time_ms=now_ms - 5 * HOUR_MS)
+    shop.add({b"plain": b"v"}, leases=leases, time_ms=now_ms - 3 * HOUR_MS, elapsed_ms=0)
+    for _ in "first", "again":
+        answer = ctl.json("restore", "arc", "--as", "aged")
+        assert (answer["records"], answer["expired"]) == (3, 1)
+    assert hours_left(ctl, "aged") == {"held": ("v", 2), "long": ("v", 4), "plain": ("v", 0)}
+    assert ctl.json("restore", "arc", "--as", "unaged", "--keep-expired")["expired"] == 0
+    assert hours_left(ctl, "unaged") == {"code": ("v", 2), "held": ("v", 2), "long": ("v", 7), "plain": ("v", 0)}
+
+
+def test_a_setting_that_is_refused_fails_the_restore(ctl, made):
+    made.set_cluster(NOW_MS + 1, settings={"unheard_of": 1})
+    made.keyspace(name := next(NAMES)).add({b"k": b"v"})
+    assert "refused these settings: unheard_of" in ctl("restore", "arc", exit_code=1).stderr
+    assert ctl.json("get", "k", "--keyspace", name)["value"] == "v"
+    ctl("restore", "arc", "--no-settings")
+
+
+@pytest.mark.parametrize(("own", "options", "quota"), [(0, (), 12_345), (0, ("--no-limits",), 0), (99_999, (), 99_999)])
+def test_one_keyspace_comes_back_with_its_limits_unless_it_has_some(ctl, made, own, options, quota):
+    made.keyspace(name := next(NAMES)).add({b"k": b"v"})
+    made.set_cluster(NOW_MS + 1, policy=PolicyDocument((), (TenantEntry(name, quota_bytes=12_345),)))
+    if own:
+        ctl("keyspaces", "create", name)
+        ctl("keyspaces", "set", name, "--quota", str(own))
+    ctl("restore", "arc", "--only", name, *options)
+    assert {row["name"]: row["quota_bytes"] for row in ctl.json("keyspaces")}[name] == quota

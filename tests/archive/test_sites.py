@@ -3,7 +3,6 @@
 import bz2
 import gzip
 import lzma
-import shlex
 from pathlib import Path
 
 import pytest
@@ -76,12 +75,9 @@ def test_settings_are_named_or_restored_and_a_repetition_undoes_nothing(sites, t
         (row,) = new.json("keyspaces")
         return settings(new), row["quota_bytes"] >> 30, [one["name"] for one in new.json("tokens", "list")]
 
-    (said,) = [line for line in new("restore", "copy", "--no-credentials").stderr.splitlines() if "--settings" in line]
+    new("restore", "copy", "--no-credentials", "--no-settings")
     assert state() == ({}, 1, [])
-    new(*shlex.split(said.partition("kvctl ")[2]))
-    assert (settings(new), new.json("restore", "copy", "--no-credentials")["settings_left_out"]) == (wanted, [])
-    new("settings", "set", "replication_factor=default")
-    new("restore", "copy", "--settings")
+    new("restore", "copy")
     assert state() == (wanted, 1, ["app"])
 
     new("settings", "set", "replication_factor=default")

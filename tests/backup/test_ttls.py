@@ -14,6 +14,7 @@ from kvstore.backup.piece import PieceCheck
 from kvstore.backup.piece_files import PieceFile
 from kvstore.backup.verify import verify
 from kvstore.cli.records import encode_line
+from kvstore.restore.run import RestoreRun
 from kvstore.testing.local_cluster import ThreadedCluster
 from tests.backup.pieces import SOME_DATA, frames_of, header, stream_of
 from tests.cli.conftest import Kvctl
@@ -40,6 +41,23 @@ def in_days(lines):
 
 
 @pytest.mark.medium
+def test_a_key_that_has_expired_since_the_backup_stays_away(ctl, monkeypatch):
+    ctl("keyspaces", "create", "codes")
+    for key, ttl in ("short", "1h"), ("long", "3h"):
+        ctl("put", key, "1", "--ttl", ttl, "--keyspace", "codes")
+    ctl("backup", "codes", "--only", "codes")
+    clock = RestoreRun._cluster_clock
+
+    async def two_hours_later(self):
+        now_ms = await clock(self)
+        return lambda: now_ms() + 7_200_000
+
+    monkeypatch.setattr(RestoreRun, "_cluster_clock", two_hours_later)
+    assert "left out 1 key that had expired" in ctl("restore", "codes", "--as", "aged").stderr
+    ctl("get", "short", "--keyspace", "aged", exit_code=3)
+    assert 3_000 < ctl.json("ttl", "long", "--keyspace", "aged")["ttl"] <= 3_600
+
+
 def test_ttls_long_keys_and_settings_are_restored(ctl):
     ctl("keyspaces", "create", "long", "--long-keys", "--history-size", "1MiB")
     assert "history: 1h 0m, up to 1.0 MiB" in ctl("keyspaces", "set", "long", "--history", "1h").stdout

@@ -168,7 +168,7 @@ def test_grants_go_with_a_keyspace_and_a_restore_revives_credentials(secured, tm
         "the grants of web on shop are deleted too, even if the keyspace is created again"
     ]
     said = warnings(secured("restore", backup, "--only", "shop"))
-    assert said == ["--only leaves out the backup's grants and limits for shop"]
+    assert said == ["--only leaves out the backup's grants on shop"]
     secured("keyspaces", "delete", "shop", "--yes")
     secured("tokens", "revoke", "web")
     assert warnings(secured("restore", backup)) == [

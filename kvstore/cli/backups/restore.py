@@ -27,16 +27,16 @@ from kvstore.remote import failure
 from kvstore.remote.failure import CommandFailed
 from kvstore.restore.archive_source import archive_source, is_archive
 from kvstore.restore.run import RESUME_HINT, RestoreRun
-from kvstore.restore.scope import Selection
+from kvstore.restore.scope import Selection, settings_refused
 from kvstore.restore.source import Source, backup_source
 
 
 @click.command(
     epilog="Each key keeps its value and create_revision and, unless it has a lease, its mod_revision and version. "
     "New writes get higher revisions. "
-    "A key with a TTL gets the time that it had left at the backup or cut. "
+    "A key keeps its time of expiry, and a lease starts its TTL again. "
     "Client sessions are not restored: do not retry writes that were sent before the restore.\n\n"
-    "\b\nExamples:\n  kvctl restore /backups/monday\n  kvctl restore /backups/monday --settings\n"
+    "\b\nExamples:\n  kvctl restore /backups/monday\n"
     "  kvctl restore /backups/monday --only shop --as shop-monday\n"
     "  kvctl restore s3://bucket/kv --at '20m ago' --only shop --as shop-before",
     short_help="Restore a backup or an archive into empty or new keyspaces.",
@@ -49,8 +49,17 @@ from kvstore.restore.source import Source, backup_source
     help='Restore an archive\'s last cut at or before TIME: RFC 3339, or "20m ago". [default: the newest cut]',
 )
 @history_option
-@click.option("--settings", "with_settings", is_flag=True, help="Also restore non-default placement settings.")
-@click.option("--only", multiple=True, metavar="KEYSPACE", help="Restore only this keyspace's data. Repeatable.")
+@click.option(
+    "--allow-stale", is_flag=True, help="With --at: accept an archive that lacks keyspaces or changes of that time."
+)
+@click.option("--keep-expired", is_flag=True, help="Give each key the TTL that it had left at the backup or cut.")
+@click.option(
+    "--settings/--no-settings",
+    "with_settings",
+    default=None,
+    help="Restore the cluster's placement settings. [default: yes, without --only and --as]",
+)
+@click.option("--only", multiple=True, metavar="KEYSPACE", help="Restore only this keyspace. Repeatable.")
 @click.option("--as", "new_name", metavar="KEYSPACE", help="Restore a single keyspace's data under this name.")
 @click.option("--no-credentials", is_flag=True, help="Do not restore credentials.")
 @click.option("--no-limits", is_flag=True, help="Do not restore quotas, rate limits and suspensions.")
@@ -61,7 +70,9 @@ async def restore(
     path: str,
     at: datetime | None,
     history: str | None,
-    with_settings: bool,
+    allow_stale: bool,
+    keep_expired: bool,
+    with_settings: bool | None,
     only: tuple[str, ...],
     new_name: str | None,
     no_credentials: bool,
@@ -76,6 +87,8 @@ async def restore(
     """
     if with_settings and (only or new_name):
         raise click.UsageError("--settings affects the whole cluster, so it cannot be combined with --only or --as")
+    if allow_stale and at is None:
+        raise click.UsageError("--allow-stale needs --at")
     if new_name is not None:
         try:
             check_name(new_name, "keyspace")
@@ -85,7 +98,15 @@ async def restore(
     advice = "select keyspaces with --only, and rename one with --as"
     refuse_unused_options(target, path, storage, (new_name,) if new_name else only, advice)
     target, begun = replace(target, restores=True), time.monotonic()
-    selection = Selection(only, new_name, credentials=not no_credentials, limits=not no_limits, settings=with_settings)
+    selection = Selection(
+        only,
+        new_name,
+        credentials=not no_credentials,
+        limits=not no_limits,
+        settings=with_settings is not False and not (only or new_name),
+        allow_stale=allow_stale,
+        keep_expired=keep_expired,
+    )
     with ExitStack() as stack:
         store = open_location(path, storage)
         if is_archive(path) and not holds_backup(store):
@@ -105,11 +126,13 @@ async def restore(
             with _resumable(source, quiet=target.json):
                 skipped = await run.write()
     run.read_back.conclude()
-    if source.without_policy:
-        warn(f"--only leaves out the backup's grants and limits for {', '.join(source.without_policy)}")
+    if source.without_grants:
+        warn(f"--only leaves out the backup's grants on {', '.join(source.without_grants)}")
     _print_summary(target, path, source, run, skipped, time.monotonic() - begun)
     if source.incomplete:
         raise source.incomplete
+    if skipped["settings_skipped"]:
+        raise settings_refused(skipped["settings_skipped"])
 
 
 def _refuse_etcd_snapshot(path: str) -> None:
@@ -126,7 +149,9 @@ def _resumable(source: Source, *, quiet: bool) -> Iterator[None]:
     if not (at := source.at):
         yield
         return
-    how = f"with --at {at}" if source.at_resumes else "with the same options, before a follower stores another cut"
+    how = "with the same options, before a follower stores another cut"
+    if source.at_resumes:
+        how = f"with --at {at}" + (" --allow-stale" if source.is_stale else "")
     hint, fields = f"to resume, run the command again {how}", {"at": at if source.at_resumes else None}
     if not quiet:
         note(f"restoring as of {at}; if interrupted, resume {how}")
@@ -153,8 +178,9 @@ def _print_summary(
             {
                 "path": path,
                 **({"at": source.at, "cuts": source.cuts} if source.at else {}),
-                "records": manifest.records,
-                "expiring": manifest.expiring,
+                "records": manifest.records - run.expired,
+                "expiring": manifest.expiring - run.expired,
+                "expired": run.expired,
                 "bytes": manifest.size,
                 "revisions": run.floors,
                 **skipped,
@@ -164,7 +190,9 @@ def _print_summary(
             }
         )
         return
-    click.echo(f"restored {counted(manifest.records, 'key')} in {seconds:.1f} s")
+    click.echo(f"restored {counted(manifest.records - run.expired, 'key')} in {seconds:.1f} s")
+    if run.expired:
+        note(f"left out {counted(run.expired, 'key')} that had expired; --keep-expired restores such keys")
     for name, cut in source.cuts.items():
         click.echo(f"keyspace {name}: the cut of {cut['time']}")
     note_policy(manifest)
