@@ -38,16 +38,15 @@ from kvstore.remote.reporting import ShowProgress, counting, warn
 from kvstore.restore.cuts import (
     Chosen,
     check_newest,
+    check_time,
     choose_cuts,
     lacking_at,
     naming_intact,
     pruned,
     selects,
     shortfall,
-    stale,
     stop_if_interrupted,
     warn_of_newer_data,
-    warn_of_successor,
 )
 from kvstore.restore.records import KeyspaceSource, aged
 from kvstore.restore.revocations import unrevoked
@@ -107,11 +106,7 @@ def archive_source(
         warn_of_newer_data(archive, [one.cut for one in chosen], None)
     lacking = lacking_at(archive, [one.cut for one in chosen], at_ms, selection)
     if time_ms is not None:
-        warn_of_successor(archive)
-        if lacking and not selection.allow_stale:
-            raise stale(lacking)
-        for text in lacking:
-            warn(text)
+        check_time(archive, lacking, selection)
     restoring = [one.cut.keyspace.name for one in chosen if one.cut.keyspace.restoring]
     incomplete = partly_restored(restoring, "restore a time before that restore began")
     try:

@@ -127,19 +127,24 @@ def lacking_at(archive: ArchiveView, cuts: list[Cut], time_ms: int, selection: S
     return [*unknown, *_early_ends(archive, cuts, time_ms)]
 
 
-def stale(lacking: list[str]) -> CommandFailed:
-    more = f"; and {len(lacking) - 3} more" if lacking[3:] else ""
-    hint = "nothing was restored; --allow-stale accepts that, and kvctl archive list shows the restorable ranges"
-    return CommandFailed("STALE", "; ".join(lacking[:3]) + more, hint=hint, fields={"lacking": lacking})
+def check_time(archive: ArchiveView, lacking: list[str], selection: Selection) -> None:
+    """For a restore with --at. Raises CommandFailed unless nothing is lacking, or that is accepted."""
+    _warn_of_successor(archive)
+    if lacking and not selection.allow_stale:
+        more = f"; and {len(lacking) - 3} more" if lacking[3:] else ""
+        hint = "nothing was restored; --allow-stale accepts that, and kvctl archive list shows the restorable ranges"
+        raise CommandFailed("STALE", "; ".join(lacking[:3]) + more, hint=hint, fields={"lacking": lacking})
+    for text in lacking:
+        warn(text)
 
 
 def warn_of_newer_data(archive: ArchiveView, cuts: list[Cut], time_ms: int | None) -> None:
-    warn_of_successor(archive)
+    _warn_of_successor(archive)
     for text in _early_ends(archive, cuts, time_ms):
         warn(text)
 
 
-def warn_of_successor(archive: ArchiveView) -> None:
+def _warn_of_successor(archive: ArchiveView) -> None:
     if successor := archive.cluster_at().successor:
         warn(f"the times of this history may come from a wrong clock; newer cuts are in history {successor}")
 

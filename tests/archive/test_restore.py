@@ -65,7 +65,7 @@ def test_a_whole_restore_has_the_keyspaces_limits_and_settings_of_its_time(ctl, 
     dropped.add(kind="end", reason="deleted")
     later.add({b"k": b"later"}, time_ms=NOW_MS + 3 * STEP_MS)
     made.keyspace("k8s", 3, settings=KeyspaceSettings(kind="etcd")).add({b"k": b"etcd"})
-    assert list(ctl.json("restore", "arc", "--at", at(1.5))["cuts"]) == ["dropped", "k8s"]
+    assert list(ctl.json("restore", "arc", "--at", at(1.5), "--allow-stale")["cuts"]) == ["dropped", "k8s"]
     rows = {row["name"]: row for row in ctl.json("keyspaces")}
     assert (rows["dropped"]["quota_bytes"], rows["k8s"]["kind"], "later" in rows) == (12_345, "etcd", False)
     assert {row["name"]: row["value"] for row in ctl.json("settings")}["rebalance"] is False

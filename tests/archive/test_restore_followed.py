@@ -44,11 +44,12 @@ def test_restoring_to_before_a_mistake(follow, monkeypatch):  # noqa: F811
     with ThreadedCluster(1, root_tokens=(ROOT,)) as cluster:
         ctl = Kvctl(cluster.endpoints[0])
         answer = ctl.json("restore", "arc", "--at", time)
-        assert (list(answer["cuts"]), answer["records"], answer["credentials"]) == (["default", "k8s"], 4, 1)
+        assert (list(answer["cuts"]), answer["records"], answer["credentials"]) == (["default", "k8s"], 4, 0)
         ctl("lease", "revoke", lease, "--keyspace", "k8s")
         eventually(lambda: ctl("get", "pod", "--keyspace", "k8s", exit_code=None).exit_code == 3)
-        monkeypatch.setenv("KVCTL_TOKEN", token)
         assert ctl.json("get", "z") == item
         assert ctl.json("ttl", "kept")["ttl"] is None
         assert ctl.json("ttl", "timed")["ttl"] > 3_000
         ctl("get", "a", exit_code=3)
+        monkeypatch.setenv("KVCTL_TOKEN", token)
+        assert "UNAUTHENTICATED" in ctl("get", "z", exit_code=None).stderr

@@ -23,6 +23,7 @@ from kvstore.backup.files import open_backup
 from kvstore.backup.manifest import Manifest
 from kvstore.backup.verify import verify
 from kvstore.base.errors import KVError, StaleRoute
+from kvstore.base.origins import RESTORE_HEADER
 from kvstore.base.shards import Route
 from kvstore.cli.backups.backup import NICENESS
 from kvstore.client import Client
@@ -322,7 +323,9 @@ async def test_killed_in_the_middle_it_continues(tmp_path: Path, name: str, take
         process = await start(cluster.endpoints, "restore", str(path))
 
         async def begun() -> bool:
-            return bool(await client.get(before[0].key))
+            url, headers = f"{cluster.endpoints[0]}/v1/kv/default?limit=1", {RESTORE_HEADER: "1"}
+            async with aiohttp.ClientSession(headers=headers) as http, http.get(url) as response:
+                return bool((await response.json()).get("items"))
 
         await cluster.until(begun)
         await kill(process)
