@@ -48,6 +48,7 @@ from kvstore.base.errors import Code, KVError
 from kvstore.base.limits import DEADLINE_MS_DEFAULT, Limits
 from kvstore.base.memory import UNMETERED_BYTES
 from kvstore.base.metrics import Metrics
+from kvstore.base.origins import RESTORE_HEADER
 from kvstore.base.tasks import Tasks
 from kvstore.base.waiting_reads import NoRoom
 from kvstore.operations import Delete, Found, Get, Mismatch, Put, check_key
@@ -63,7 +64,16 @@ ROUTE = "/v1/kv/{keyspace}/{key}"
 
 OWN_HEADERS = frozenset({TIMEOUT_HEADER, IDEMPOTENCY_HEADER, ISSUED_AT_HEADER})
 SLOW_HEADERS = frozenset(
-    {"If-Match", "If-None-Match", "Content-Encoding", "Expect", "Upgrade", "Origin", *UNSUPPORTED_ON_WRITES}
+    {
+        "If-Match",
+        "If-None-Match",
+        "Content-Encoding",
+        "Expect",
+        "Upgrade",
+        "Origin",
+        RESTORE_HEADER,
+        *UNSUPPORTED_ON_WRITES,
+    }
 )
 """A request with one of these is left to aiohttp, as is one whose `Accept` is not `*/*`."""
 WANTED_HEADERS = {
