@@ -190,6 +190,7 @@ class InvariantChecker:
             state.rules,
             state.history,
             state.timers.meta,
+            state.timers_stamp,
             state.locks.meta,
             state.leases.meta,
         )

@@ -101,6 +101,7 @@ class SplitApply:
         replica.starting = write is not None
         replica.countdown = pending.countdown
         replica.countdown.serve_reads()
+        replica.opening |= pending.countdown.has_backlog
         replica.lease_clock = pending.lease_clock
         replica.lease_clock.countdown.serve_reads()
         replica.stamps = parent.stamps.fork()

@@ -38,6 +38,7 @@ CROWDED_KEYS_MAX = 8_192  # expired while the memory tables are nearly full; mor
 BYTES_PER_KEY = 256  # of values, which history keeps, count as one more key towards those two limits
 LOCKED_RETRY_MS = 100
 OPENING_MS_MAX = 1_000  # so a mass expiry does not prolong an outage by more
+BACKLOG_MS_MAX = 30_000  # the same after a promotion, when far more keys may be overdue, and by far longer
 STALL_MS = 250  # a tick this late may precede renewals that have arrived but were not read yet
 BEHIND_MS = 1_000  # a leader whose oldest proposal has waited this long is behind
 BEHIND_CHECK_MS = 100
@@ -188,7 +189,7 @@ class Upkeep:
         """Let requests through once the keys that fell due before this leader began are deleted.
 
         Invariant: after a time without a leader, no request reads or revives such a key, unless deleting them all
-                   takes longer than OPENING_MS_MAX.
+                   takes longer than OPENING_MS_MAX, or BACKLOG_MS_MAX.
         """
         since_ms = replica.opening_since_ms = replica.opening_since_ms or now_ms
         replica.countdown.refresh()
@@ -196,10 +197,10 @@ class Upkeep:
         is_due = any(at is not None and at <= since_ms for at in (queue.earliest(), queue.read_at()))
         is_timed = bool(state.timers.elapsed) and not state.is_passive
         has_overdue = is_timed and (is_due or replica.maintainer.pending(Expire) > 0)
-        if has_overdue and now_ms < since_ms + OPENING_MS_MAX:
+        if has_overdue and now_ms < since_ms + (BACKLOG_MS_MAX if replica.countdown.has_backlog else OPENING_MS_MAX):
             self._is_due(replica, now_ms + 1, now_ms)
         else:
-            replica.opening = False
+            replica.opening = replica.countdown.has_backlog = False
         self._mark(replica)
 
     def _load(

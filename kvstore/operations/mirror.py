@@ -55,9 +55,9 @@ class LiveLeases(msgspec.Struct, array_like=True, tag=3, forbid_unknown_fields=T
 
 
 class StartTimers(msgspec.Struct, array_like=True, tag=4, forbid_unknown_fields=True):
-    """Sets the time at which the shard's timers will continue. Leases get their whole TTL."""
+    """Sets the clock of mirrored TTLs. The shard adds the time until it is active. Leases get their whole TTL."""
 
-    clock_ms: Number | None  # None if the keys were not mirrored: their TTLs continue from the last checkpoint
+    clock_ms: Number | None  # None if the keys were not mirrored: the shard knows their age
 
 
 Rows = Keys | LeaseKeys | LiveLeases

@@ -194,6 +194,7 @@ class Applier:
         timers, lease_timers = state.timers, state.leases.timers
         if state.site_epoch != epoch and not state.is_passive:  # its timers have stood still
             replica.count_anew(state)
+            replica.note_backlog()
         if timers.changed or timers.measured:
             replica.countdown.follow(replica.log.known_at(entry.index))
         if lease_timers.changed or lease_timers.measured:

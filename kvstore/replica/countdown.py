@@ -32,7 +32,7 @@ def checkpoint_interval(age_ms: int) -> int:
 
 
 class Countdown:
-    __slots__ = ("_clock", "_measured_at", "_outdated", "_pool", "_seen", "_starts", "_timers", "queue")
+    __slots__ = ("_clock", "_measured_at", "_outdated", "_pool", "_seen", "_starts", "_timers", "has_backlog", "queue")
 
     def __init__(self, timers: Timers, clock: Clock, pool: TimerPool, known_at: int | None = None) -> None:
         """`known_at`: a past time at which this state of the timers existed already."""
@@ -44,6 +44,7 @@ class Countdown:
         self._seen = SeenStarts()
         self._outdated = False  # `_starts` gives notably earlier deadlines than the queue has
         self._measured_at: int | None = None  # the last checkpoint; None = one is wanted now
+        self.has_backlog = False  # time has passed in which no key could expire, and this replica has not led since
         self.serve_reads()
 
     @property
@@ -167,6 +168,7 @@ class Countdown:
         child = Countdown(timers, self._clock, self._pool)
         child.queue = self.queue.split(key)
         child._starts, child._seen, child._outdated = self._starts, self._seen, self._outdated
+        child.has_backlog = self.has_backlog
         return child
 
     def absorb(self, key: bytes, source: Countdown) -> None:

@@ -55,6 +55,7 @@ def apply_merge_step(
                 replica.lease_clock.absorb(step.source.start, source.lease_clock)
                 if len(epochs) > 1:  # one half was still passive
                     replica.count_anew(state)
+                    replica.note_backlog()
                 _retire_source(source, replica)
     replica.stamps.on_applied(state.stamp, replica.environment.clock.boot_ms(), state.corrected.stamp)
     result = "refused" if outcome is not None else "done"

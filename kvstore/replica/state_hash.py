@@ -49,6 +49,8 @@ class StateHash:
             self._sha.update(msgspec.msgpack.encode(state.corrected))
         if state.site_epoch:
             self._sha.update(msgspec.msgpack.encode(state.site_epoch))
+        if state.timers_stamp:
+            self._sha.update(msgspec.msgpack.encode(state.timers_stamp))
         self._executed = sorted(state.sessions.executed.blocks.items())  # none before the rules of 0.7
         self._view = store.open_view(SnapshotHeader(shard.id, state.image(), shard.start, shard.end))
         self._records = iter(self._view)

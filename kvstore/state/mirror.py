@@ -15,12 +15,14 @@ from typing import Final
 
 from kvstore.base.errors import Code, NotActive
 from kvstore.base.limits import KEYSPACE_PREFIX_BYTES, RESTORE_RECORDS_MAX
+from kvstore.base.site import is_passive
 from kvstore.operations import Failure, Mutation, Restore, Restored
 from kvstore.operations.leases import ForgetKeys, home_key
 from kvstore.operations.mirror import Keys, LeaseKeys, LiveLeases, Mirror, MirroredKey, Rows, StartTimers
 from kvstore.operations.two_phase import TWO_PHASE, Prepare
 from kvstore.state.apply import Executor
 from kvstore.state.lease_records import HOME_BYTES, SWEEP
+from kvstore.state.maintenance import RULES_0_7
 from kvstore.state.reads import next_key
 from kvstore.state.restore import records_of
 from kvstore.storage.planes import LEASE_TIMERS
@@ -43,6 +45,8 @@ def is_for_passive(operation: Mutation) -> bool:
 def execute_mirror(executor: Executor, operation: Mirror) -> Restored | Failure:
     if operation.epoch < executor.site_epoch:
         return ROLE_CHANGED
+    if executor.is_passive and not is_passive(operation.epoch) and executor.rules >= RULES_0_7:
+        executor.timers.age_until(executor.stamp)
     executor.enter_epoch(operation.epoch)
     part, (start, end) = operation.part, executor.bounds(operation.key, operation.end)
     end = min(end, executor.end)
@@ -62,6 +66,7 @@ def execute_mirror(executor: Executor, operation: Mirror) -> Restored | Failure:
             executor.leases.timers.set_age(0)
             if part.clock_ms is not None:
                 executor.timers.set_age(part.clock_ms)
+                executor.timers.stamp = executor.stamp
     if part is not None and executor.log is not None:
         executor.log.complete = False  # these changes are not events, so they end the history and its pins
     executor.raise_revision(operation.revision)

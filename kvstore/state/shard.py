@@ -134,6 +134,7 @@ class ShardState:
         self._cut_off: list[tuple[ShardState, float]] = []  # children since the freeze, with their data share
         self._taken_in_by: ShardState | None = None
         self.timers = Timers(store, TIMERS, meta.timers)
+        self.timers.stamp = meta.timers_stamp if meta.rules >= RULES_0_7 else meta.stamp
         self._executor = Executor(store, meta.descriptor, meta.limits, meta.revision, self.timers)
         self._executor.settings, self._executor.rules = meta.settings, meta.rules
         self._executor.deletion = meta.deletion
@@ -231,6 +232,11 @@ class ShardState:
         return self._executor.is_passive
 
     @property
+    def timers_stamp(self) -> int:
+        """`Timers.stamp` as it is stored. Under earlier rules, each replica has its own."""
+        return self.timers.stamp if self.rules >= RULES_0_7 else 0
+
+    @property
     def holds_expiry(self) -> bool:
         """Whether leases and TTLs wait for the large delete before they end, since they would take a revision."""
         return self.deletion is not None and self.deletion.concurrent is None
@@ -320,7 +326,7 @@ class ShardState:
             return [[STALE_ROUTE] * len(decoded.operations) for decoded in writes]
         executor, recorder, once = self._executor, self._recorder, self._once
         settings, rules, deletion, corrected = executor.settings, executor.rules, executor.deletion, executor.corrected
-        epoch = executor.site_epoch
+        epoch, timers_stamp = executor.site_epoch, self.timers.stamp
         if stamp < self.stamp:
             stamp = self.stamp
         executor.begin_entry(stamp)
@@ -338,6 +344,7 @@ class ShardState:
             executor.settings, executor.rules, executor.deletion = settings, rules, deletion
             executor.corrected = corrected
             executor.enter_epoch(epoch)
+            self.timers.stamp = timers_stamp
             self._sessions.roll_back()
             recorder.roll_back()
             raise
@@ -374,7 +381,13 @@ class ShardState:
         self._sessions.restart_ages(stamp, horizon=self._sessions.horizon(self.stamp))
         if stamp > self.stamp and self.history is not None:
             self._recorder.postpone_pins(self.stamp, stamp - self.stamp)
-        self.stamp = max(self.stamp, stamp)
+        self._count_passive_time(self.stamp)
+        self.stamp = self.timers.stamp = max(self.stamp, stamp)
+
+    def _count_passive_time(self, stamp: int) -> None:
+        """Call before `Timers.stamp` moves without a checkpoint. An active shard's next one makes up for that."""
+        if self.is_passive and self.rules >= RULES_0_7:
+            self.timers.age_until(stamp)
 
     def _maintain(self, command: Maintain) -> None:
         for step in command.steps():
@@ -383,6 +396,7 @@ class ShardState:
                 self._recorder.retain(step)
                 if rules < RULES_0_7 <= self.rules:  # any earlier entry may have applied one
                     self.locks.last_part = LastPart(self._executor.stamp, self.revision)
+                    self.timers.stamp = self.stamp
                 if self.deletion is not None and isinstance(step, Compact) and 0 < step.keep_bytes < self.deletion.size:
                     self._executor.deletion = large_delete.without_history(self.deletion)  # a disk is full
             elif isinstance(step, DeleteMore):
@@ -405,6 +419,7 @@ class ShardState:
                 timers = self.timers if step.plane == TIMERS else self.leases.timers
                 assert step.plane == timers.plane
                 timers.checkpoint(step.upto, step.elapsed)
+                timers.stamp = self._executor.stamp
 
     def _delete_more(self, *, is_watched: bool) -> None:
         executor, recorder = self._executor, self._recorder
@@ -460,10 +475,12 @@ class ShardState:
             corrected=self._stored_correction,
             site_epoch=self.site_epoch,
             last_part=self.locks.last_part,
+            timers_stamp=self.timers_stamp,
         )
         members = conf_to_tuple(first_members(right))
         image = ShardImage(FOUNDING_INDEX, FOUNDING_TERM, members, encode_meta(meta))
         child = ShardState(right.id, image, meta, self._store)
+        child.timers.stamp = self.timers.stamp
         child._sessions = self._sessions.fork()
         child._once = ExactlyOnce(child._executor, child._sessions, child._recorder)
         child.observer = self.observer
@@ -534,6 +551,9 @@ class ShardState:
         assert merging is not None, f"shard {source.group} is not frozen"
         assert (merging.index, merging.target) == (commit.index, self.group)
         assert source.descriptor == commit.source
+        for half in (self, source):
+            has_same_time = half.corrected.corrections == self.corrected.corrections  # a skip is no age
+            half._count_passive_time(max(self.stamp, half.stamp) if has_same_time else half.stamp)
         executor = self._executor
         executor.settings = max(filter(None, (self.settings, source.settings)), default=None)
         executor.rules = max(self.rules, source.rules)
@@ -562,7 +582,7 @@ class ShardState:
         self._frozen_bytes += source._frozen_bytes
         executor.fresh_bytes += source._executor.fresh_bytes
         source._taken_in_by = self
-        self.stamp = max(self.stamp, source.stamp)
+        self.stamp = self.timers.stamp = max(self.stamp, source.stamp)
         self._sessions.absorb(source._sessions)
         self._sessions.end_entry(self.stamp, self.rules)
         self.absorbed = joined(self.absorbed, source.absorbed, Absorbed(whole.version, source.group))
@@ -701,6 +721,7 @@ class ShardState:
             corrected=self._stored_correction,
             site_epoch=self.site_epoch,
             last_part=self.locks.last_part,
+            timers_stamp=self.timers_stamp,
         )
         conf_state = conf_to_tuple(self.conf_state)
         blocks = () if self.history is None else self.history.blocks()

@@ -98,6 +98,7 @@ class ShardMeta(msgspec.Struct, array_like=True, frozen=True, forbid_unknown_fie
     corrected: CorrectTime | None = None  # the last one that took effect
     site_epoch: int = 0  # see mirror.py
     last_part: LastPart | None = None  # None before the rules of 0.7
+    timers_stamp: int = 0  # `Timers.stamp`; 0 before the rules of 0.7
 
 
 _FIELDS_ALWAYS = ShardMeta.__struct_fields__.index("merging")

@@ -5,7 +5,7 @@ monotonic clock by a constant, so one span describes all timers. A clock jump or
 bounds are always measured, and timestamps merely make them compress well.
 
 Invariant: spans are ordered and disjoint, and no timer started later than `Span.start` of its serial number.
-Invariant: `after` and `loosest` are part of apply, so their results must never change.
+Invariant: `shifted`, `before`, `after` and `loosest` are part of apply, so their results must never change.
 """
 
 from bisect import bisect_left
@@ -69,6 +69,13 @@ def extended(timeline: Timeline, first: int, last: int, now: int) -> Timeline:
 
 def shifted(timeline: Timeline, ms: int) -> Timeline:
     return tuple(Span(one.first, one.last, one.offset + ms, one.latest + ms) for one in timeline)
+
+
+def before(timeline: Timeline, serial: int) -> Timeline:
+    """The part below a serial number."""
+    return tuple(
+        Span(one.first, min(one.last, serial - 1), one.offset, one.latest) for one in timeline if one.first < serial
+    )
 
 
 def after(timeline: Timeline, serial: int) -> Timeline:

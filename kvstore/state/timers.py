@@ -5,6 +5,8 @@ Nothing here reads a clock or knows what expiry does. Each replica counts the ti
 Invariant: a key's serial number rises whenever its timer starts, through splits and merges too. It therefore identifies
            the timer that the leader saw run out.
 Invariant: `elapsed` covers every stored timer. While it is empty, writes need not look at the plane.
+Invariant: by the store's time, a timer that is older than `stamp` had the age in `elapsed` by then. The serial number
+           dates any other. That time is used only where no replica has counted: in a passive shard, and over a reboot.
 """
 
 import struct
@@ -14,7 +16,7 @@ import msgspec
 
 from kvstore.base.errors import DamagedRecord
 from kvstore.state.data import ShardData
-from kvstore.state.timeline import SERIALS_PER_MS, Span, Timeline, after, loosest, span_of
+from kvstore.state.timeline import SERIALS_PER_MS, Span, Timeline, after, before, loosest, shifted, span_of
 from kvstore.storage.planes import TIMERS
 from kvstore.storage.protocol import Held, Record
 
@@ -50,12 +52,14 @@ class Timers:
 
     __slots__ = (
         "_before", "_store", "_undo", "changed", "elapsed", "measured", "plane", "remaining", "restarted", "serial",
+        "stamp",
     )  # fmt: skip
 
     def __init__(self, store: ShardData, plane: bytes, meta: TimersMeta | None) -> None:
         self._store = store
         self.plane = plane
         self.serial, self.elapsed = self._before = (0, ()) if meta is None else (meta.serial, meta.elapsed)
+        self.stamp = 0  # of the keys' timers only. The shard stores it, and rolls it back
         self._undo: list[tuple[bytes, Held]] = []
         self.changed: list[tuple[bytes, Timer | None]] = []  # by the last entry, in order; None = cancelled
         self.restarted: set[int] = set()  # the serial numbers among them that replaced a key's TTL
@@ -141,6 +145,17 @@ class Timers:
         """Record that every timer has run for this long. Only for a passive shard, whose replicas are not counting."""
         if self.elapsed:
             self.elapsed = (Span(0, self.serial, 0, -age_ms),)
+
+    def elapsed_at(self, stamp: int) -> Timeline:
+        """The start times by the store's time, where 0 is that timestamp."""
+        measured = max([one.last for one in self.elapsed if one.latest < 0], default=0)  # may run ahead of `stamp`
+        first = max(measured + 1, self.stamp * SERIALS_PER_MS)
+        newer = [Span(one.first, one.last, -stamp, 0) for one in after(self.elapsed, first - 1)]
+        return (*shifted(before(self.elapsed, first), min(0, self.stamp - stamp)), *newer)
+
+    def age_until(self, stamp: int) -> None:
+        """Count the store's time up to that timestamp. Only for a passive shard, like `set_age`."""
+        self.elapsed, self.stamp = self.elapsed_at(stamp), stamp
 
     def absorb(self, other: Timers) -> None:
         self.serial = max(self.serial, other.serial)

@@ -7,15 +7,23 @@ import pytest
 
 from kvstore.base.errors import KVError
 from kvstore.base.limits import Limits
-from kvstore.operations import Failure, Put
+from kvstore.base.time_corrections import Correction, Corrections
+from kvstore.operations import Failure, Put, TimedPut
 from kvstore.operations.mirror import Keys, LeaseKeys, LiveLeases, Mirror, MirroredKey, StartTimers, check_mirror
 from kvstore.state import mirror
+from kvstore.state.command import DecodedWrite, Maintain
+from kvstore.state.history import Settings
+from kvstore.state.maintenance import RULES_0_5, RULES_0_7, Activate, Checkpoint, CorrectTime
 from kvstore.state.mirror import NOT_ACTIVE, ROLE_CHANGED
+from kvstore.state.timeline import shifted
+from kvstore.storage.planes import TIMERS
 from tests.state.keyspace import Keyspace
 from tests.state.machine import PREFIX
 
 KEYS = [bytes([letter]) for letter in b"abcdefghijklmnopqrstuvwx"]
 PASSIVE, ACTIVE = 1, 2  # epochs
+DAY_MS = 86_400_000
+SETTINGS = Settings(0, 1_000, 1_000)
 
 
 def send(keyspace, epoch, revision=0, changes=None, *, is_whole=False):
@@ -88,3 +96,96 @@ def test_a_damaged_request_is_refused_or_applied(seed):
             applied += 1
     keyspace.restart()
     assert applied > 100
+
+
+def maintain(keyspace, step):
+    for shard in keyspace.shards:
+        shard.apply_entry(
+            *keyspace.next_entry(shard), [DecodedWrite(Maintain.of(shard.descriptor.version, [step]), [])]
+        )
+
+
+def age_of(keyspace, key):
+    timers = keyspace.shard(key).timers
+    timer = timers.get(PREFIX + key)
+    return timer.duration_ms - timer.deadline(timers.elapsed, 0)
+
+
+def demoted(rules=RULES_0_7):
+    """A checkpoint has measured `a`, which is 7 s old, but not `x`, which is 1 s old."""
+    keyspace = Keyspace()
+    maintain(keyspace, Activate(SETTINGS, rules))
+    keyspace.do(TimedPut(0, b"a", b"v", 9 * DAY_MS))
+    keyspace.stamp += 5_000
+    timers = keyspace.shards[0].timers
+    maintain(keyspace, Checkpoint(TIMERS, timers.serial, shifted(timers.elapsed, -5_000)))
+    keyspace.stamp += 1_000
+    keyspace.do(TimedPut(0, b"x", b"v", 9 * DAY_MS))
+    keyspace.stamp += 1_000
+    send(keyspace, PASSIVE)
+    return keyspace
+
+
+def start_timers(keyspace, clock_ms):
+    for start, end in keyspace.ranges:
+        keyspace.do(Mirror(0, start, end, PASSIVE, 0, StartTimers(clock_ms)))
+
+
+@pytest.mark.parametrize("seed", range(5))
+def test_passive_time_counts_once_however_often_the_promotion_is_repeated(seed):
+    rng, keyspace = random.Random(seed), demoted()
+    for _ in range(3):
+        keyspace.stamp += DAY_MS
+        disturb(keyspace, rng)
+        start_timers(keyspace, None)
+    for _ in range(2):
+        send(keyspace, ACTIVE)
+        keyspace.stamp += 1_000
+        disturb(keyspace, rng)
+        assert [age_of(keyspace, key) for key in (b"a", b"x")] == [3 * DAY_MS + 7_000, 3 * DAY_MS + 1_000]
+
+
+@pytest.mark.parametrize("active", [b"", b"m"])
+def test_a_half_that_a_merge_makes_active_counts_its_passive_time(active):
+    keyspace = demoted()
+    keyspace.split(b"m")
+    keyspace.stamp += DAY_MS
+    keyspace.do(Mirror(0, active, b"", ACTIVE))
+    keyspace.merge()
+    assert [age_of(keyspace, key) for key in (b"a", b"x")] == [DAY_MS + 7_000, DAY_MS + 1_000]
+
+
+@pytest.mark.parametrize("pause_ms", [0, DAY_MS])
+def test_mirrored_keys_have_the_age_of_the_clock_and_the_time_since_it_was_set(pause_ms):
+    keyspace = demoted()
+    send(keyspace, PASSIVE, 100, {b"a": (b"v", 100, 7, 3, 9 * DAY_MS)}, is_whole=True)
+    for clock_ms in (20_000, 50_000):
+        keyspace.stamp += pause_ms
+        keyspace.restart()
+        start_timers(keyspace, clock_ms)
+    keyspace.stamp += 3_000
+    send(keyspace, ACTIVE)
+    assert age_of(keyspace, b"a") == 53_000
+    send(keyspace, ACTIVE + 1)
+    keyspace.stamp += DAY_MS
+    send(keyspace, ACTIVE + 2)
+    assert age_of(keyspace, b"a") == DAY_MS + 53_000
+
+
+def test_the_skip_of_a_corrected_time_is_no_passive_time():
+    keyspace = demoted()
+    keyspace.stamp += 10_000
+    later = keyspace.stamp + DAY_MS
+    maintain(keyspace, CorrectTime(Corrections((Correction(later, DAY_MS),)), later))
+    keyspace.stamp = later + 20_000
+    send(keyspace, ACTIVE)
+    assert [age_of(keyspace, key) for key in (b"a", b"x")] == [37_000, 31_000]
+
+
+@pytest.mark.parametrize(("rules", "age_ms"), [(RULES_0_5, 5_000), (RULES_0_7, DAY_MS + 5_000)])
+def test_passive_time_counts_only_once_every_replica_counts_it(rules, age_ms):
+    keyspace = demoted(RULES_0_5)
+    keyspace.stamp += DAY_MS
+    maintain(keyspace, Activate(SETTINGS, rules))
+    send(keyspace, ACTIVE)
+    assert age_of(keyspace, b"a") == age_ms
