@@ -189,7 +189,7 @@ class Applier:
             raise
         replica.stamps.on_applied(state.stamp, environment.slow.iteration_ms, state.corrected.stamp)
         if not replica.stamps.is_bounded:
-            replica.confirm_stamp()
+            replica.confirm_stamp(entry.index)
         environment.work.upkeep_wanted[replica.group] = None
         timers, lease_timers = state.timers, state.leases.timers
         if state.site_epoch != epoch and not state.is_passive:  # its timers have stood still

@@ -102,6 +102,11 @@ class StampClock:
         if abs(wall_ms - stamp) <= JUMP_MS:
             self._trusted = _Anchor(stamp, 2 * stamp, boot_ms - max(0, wall_ms - stamp))
 
+    def on_replayed(self) -> None:
+        """The last applied entry predates this process. The rest of the log follows an election later, and that pause
+        must not pass for the pace of a live leader: the clock would then be behind by the whole outage."""
+        self._probe = None
+
     def peek(self, wall_ms: int, boot_ms: int) -> int:
         """The value `next` would return now. A client without a timestamp can base issued_at on it."""
         return self._halves(wall_ms, boot_ms) // 2

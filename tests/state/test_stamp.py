@@ -207,3 +207,11 @@ def test_random_drives_stay_within_the_bounds() -> None:
             for earlier, at in history[-20:]:
                 assert (boot - at) // 2 - 1 <= stamp - earlier <= 2 * (boot - at) + 1
             history.append((stamp, boot))
+
+
+def test_a_replay_that_an_election_interrupts_does_not_pass_for_a_live_leader() -> None:
+    clock, hour_ms = StampClock(WALL, BOOT), 3_600_000
+    for passed_ms in (0, 2_500):
+        clock.on_applied(WALL + passed_ms, BOOT + passed_ms)
+        clock.on_replayed()
+    assert clock.next(WALL + hour_ms, BOOT + 2_500) == WALL + hour_ms
