@@ -89,6 +89,7 @@ class SimCluster:
         self.on_broken: Callable[[], None] = lambda: None  # called once the run has definitely failed
         self.machines: dict[str, Machine] = {}
         self.on_node: Callable[[str, SimNode], None] = lambda name, node: None  # called when a node starts
+        self.on_reboot: Callable[[str], None] = lambda name: None  # see `Machine.may_lack_horizon`
         for _ in range(swarm.nodes):
             self._build(joins=False)
         self._founders = {machine.name: machine.address for machine in self.machines.values()}
@@ -126,6 +127,8 @@ class SimCluster:
                 self.boot(machine)
 
     def boot(self, machine: Machine) -> None:
+        if machine.may_lack_horizon:
+            self.on_reboot(machine.name)
         machine.lives += 1
         machine.stopped = False
         process = machine.process = Process(self.loop, f"{machine.name}.{machine.lives}")

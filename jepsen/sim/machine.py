@@ -72,6 +72,12 @@ class Machine:
         return f"{self.name}.{self.lives // LIVES_PER_BOOT}"
 
     @property
+    def may_lack_horizon(self) -> bool:
+        """Whether its next process may be unable to tell how long the node was down, as after a reboot."""
+        was_cut_short = self.starting is not None and (not self.starting.done() or self.starting.cancelled())
+        return (self.lives + 1) % LIVES_PER_BOOT == 0 or was_cut_short or self.damaged or self.rollbacks > 0
+
+    @property
     def node_id(self) -> str:
         """The id in its directory, or an empty string."""
         return "" if self.membership is None else self.membership.node

@@ -42,6 +42,8 @@ from jepsen.sim.workloads import SIMULATED, lend
 from jepsen.workloads.base import Workload, etcd_keyspaces, keyspace_settings
 from jepsen.workloads.progress import Progress
 from jepsen.workloads.recorder import Recorder
+from jepsen.workloads.ttl import Ttl
+from jepsen.workloads.ttl_check import REBOOT
 from kvstore.base.errors import KVError
 from kvstore.base.ids import DEFAULT_KEYSPACE_NAME
 from kvstore.base.shards import user_bounds
@@ -183,6 +185,7 @@ class Simulation:
         cluster = SimCluster(
             self._loop, self._swarm, self._plan.rng("cluster"), etcd_keyspaces(self._workloads.values())
         )
+        cluster.on_reboot = self._record_reboot
         invariants = self._invariants = InvariantChecker(cluster)
         await cluster.begin()
         if self._settings:
@@ -328,6 +331,11 @@ class Simulation:
         process = f"nemesis {injection.number}"
         for recorder in self._recorders.values():
             recorder.fault(process, injection.fault, begin=begin, value=value, ago_ns=round(seconds_ago * 1e9))
+
+    def _record_reboot(self, name: str) -> None:
+        """Only the check of TTLs needs to know."""
+        if (recorder := self._recorders.get(Ttl.name)) is not None:
+            recorder.fault("nemesis", REBOOT, begin=False, value=[name, self._swarm.skew_ms])
 
     async def _until(self, at: float) -> None:
         """Wait until this many seconds into the phase."""

@@ -12,6 +12,8 @@ A TTL of null makes the key permanent. Values are unique and nothing is deleted 
 
 Invariant: times come from the harness's clock, which no fault affects. A TTL counts from its operation's invocation and
     an expiry from its observation, so no delay can make a correct store look early.
+Invariant: a key may be early only after a reboot, which is counted by the store's time, and only by as much as the
+    nodes' clocks have differed. The simulator notes each as `reboot [node, the skew of the clocks in ms]`.
 """
 
 import math
@@ -24,6 +26,7 @@ from jepsen.workloads.base import Complaint
 from jepsen.workloads.change_log import COMPACTED, may_be_compacted
 
 MISSING = "missing"
+REBOOT = "reboot"
 SHORT_SECONDS_MAX = 3.0
 ROUNDING_SECONDS = 0.002
 """Applies to reported remaining times, not to expiry."""
@@ -36,6 +39,15 @@ def _ttl(write: Any) -> float:
 def _deadline(write: Any) -> float:
     """The earliest time at which the key may expire."""
     return float(write.call_ns / 1e9 + _ttl(write))
+
+
+def _excused_seconds(history: History, observer: Operation) -> float:
+    """How early a key may have expired by then."""
+    marks: list[Any] = [one for one in history.annotations if one.begin < observer.ret]
+    skews = [one.value[1] for one in marks if one.f == REBOOT]
+    jumps = [one.value[1] for one in marks if one.f == "clock"] if skews else []
+    offsets: list[int] = [0, *skews, *(-skew for skew in skews), *jumps]
+    return len(skews) * (max(offsets) - min(offsets)) / 1_000
 
 
 def _value(write: Any) -> int | None:
@@ -85,7 +97,7 @@ class TtlCheck:
     def _missing(self, key: int, read: Any) -> Iterator[Complaint]:
         if any(one.ret < read.call for one in self._writes[key]):
             self.counts["reads_of_expired_keys"] += 1
-            yield from _early(key, self._current(key, read), read.ret_ns / 1e9, read)
+            yield from self._early(key, self._current(key, read), read.ret_ns / 1e9, read)
 
     def _present(self, key: int, value: int, read: Operation) -> Iterator[Complaint]:
         puts = [one for one in self._writes[key] if one.f == "put" and one.call < read.ret]
@@ -96,10 +108,8 @@ class TtlCheck:
 
     def _remaining(self, key: int, left: float | None, read: Any) -> Iterator[Complaint]:
         writes, seconds = self._current(key, read), left or math.inf
-        if not any(
-            _deadline(one) - read.ret_ns / 1e9 - ROUNDING_SECONDS <= seconds <= _ttl(one) + ROUNDING_SECONDS
-            for one in writes
-        ):
+        at = read.ret_ns / 1e9 + ROUNDING_SECONDS + _excused_seconds(self._history, read)
+        if not any(_deadline(one) - at <= seconds <= _ttl(one) + ROUNDING_SECONDS for one in writes):
             yield _complaint(read, f"key {key} has the wrong remaining time {left}", writes)
 
     def _poll(self, poll: Any) -> Iterator[Complaint]:
@@ -131,7 +141,7 @@ class TtlCheck:
         self.counts["expiries"] += 1
         if (deadline := max(map(_deadline, candidates))) < at:
             self.counts["late_ms_max"] = max(self.counts["late_ms_max"], round((at - deadline) * 1_000))
-        yield from _early(key, candidates, at, poll)
+        yield from self._early(key, candidates, at, poll)
 
     def _drain(self, drain: Any) -> Iterator[Complaint]:
         rows = {key: (value, left) for key, value, left in drain.output}
@@ -152,9 +162,8 @@ class TtlCheck:
             elif key not in rows and events and events[-1] is not None:
                 yield _complaint(drain, f"key {key} expired without a delete event")
 
-
-def _early(key: int, writes: Sequence[Operation], at: float, observer: Operation) -> Iterator[Complaint]:
-    deadline = min(map(_deadline, writes))
-    if at < deadline:
-        how = "without a TTL" if deadline == math.inf else f"{deadline - at:.4f} s early"
-        yield _complaint(observer, f"key {key} expired {how}", writes)
+    def _early(self, key: int, writes: Sequence[Operation], at: float, observer: Operation) -> Iterator[Complaint]:
+        deadline = min(map(_deadline, writes))
+        if at + _excused_seconds(self._history, observer) < deadline:
+            how = "without a TTL" if deadline == math.inf else f"{deadline - at:.4f} s early"
+            yield _complaint(observer, f"key {key} expired {how}", writes)

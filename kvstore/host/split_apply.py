@@ -101,7 +101,7 @@ class SplitApply:
         replica.starting = write is not None
         replica.countdown = pending.countdown
         replica.countdown.serve_reads()
-        replica.opening |= pending.countdown.has_backlog
+        replica.opening = pending.countdown.has_backlog or log.known_at(state.applied_index) is not None
         replica.lease_clock = pending.lease_clock
         replica.lease_clock.countdown.serve_reads()
         replica.stamps = parent.stamps.fork()

@@ -38,7 +38,7 @@ CROWDED_KEYS_MAX = 8_192  # expired while the memory tables are nearly full; mor
 BYTES_PER_KEY = 256  # of values, which history keeps, count as one more key towards those two limits
 LOCKED_RETRY_MS = 100
 OPENING_MS_MAX = 1_000  # so a mass expiry does not prolong an outage by more
-BACKLOG_MS_MAX = 30_000  # the same after a promotion, when far more keys may be overdue, and by far longer
+BACKLOG_MS_MAX = 30_000  # the same after a reboot or promotion, when many more keys may be long overdue
 STALL_MS = 250  # a tick this late may precede renewals that have arrived but were not read yet
 BEHIND_MS = 1_000  # a leader whose oldest proposal has waited this long is behind
 BEHIND_CHECK_MS = 100
@@ -191,6 +191,10 @@ class Upkeep:
         Invariant: after a time without a leader, no request reads or revives such a key, unless deleting them all
                    takes longer than OPENING_MS_MAX, or BACKLOG_MS_MAX.
         """
+        if replica.countdown.lacks_downtime and not state.is_passive:  # a passive shard counts it as it becomes active
+            replica.countdown.count_downtime(replica.stamp_now())
+        if replica.is_frozen and replica.countdown.has_backlog:  # it can delete nothing unless the merge is given up
+            return
         since_ms = replica.opening_since_ms = replica.opening_since_ms or now_ms
         replica.countdown.refresh()
         queue = replica.countdown.queue

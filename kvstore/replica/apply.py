@@ -196,7 +196,11 @@ class Applier:
             replica.count_anew(state)
             replica.note_backlog()
         if timers.changed or timers.measured:
-            replica.countdown.follow(replica.log.known_at(entry.index))
+            countdown = replica.countdown
+            if countdown.lacks_downtime and entry.index > replica.replays_until and entry.term == replica.raw.term:
+                countdown.follow_leader(replica.log.known_at(entry.index))
+            else:
+                countdown.follow(replica.log.known_at(entry.index))
         if lease_timers.changed or lease_timers.measured:
             replica.lease_clock.follow(leads=own is not None)
         operations, changes = 0, state.changes

@@ -4,8 +4,11 @@ Every replica counts from the moment it applies a timer's entry, so a new leader
 timers that are due next (timer_queue.py). It loads the others in steps when their time approaches, and derives their
 deadlines from timelines: its own, or the checkpoints if it did not see them start, as after a restart.
 What it loads or applies after an outage counts from when its log had it, if that is known (`GroupLog.known_at`).
+After a reboot it is not. The first leader then counts the downtime by the store's time, and its checkpoint tells the
+other replicas. Leases get that time back instead.
 
-Invariant: a deadline is at least the timer's duration after a leader created its entry. The wall clock is never read.
+Invariant: a deadline is at least the timer's duration after a leader created its entry, whatever the wall clocks do.
+           Only `count_downtime` relies on them, so that a wrong one takes at most DOWNTIME_MS_MAX from a TTL.
 """
 
 from collections.abc import Callable
@@ -24,6 +27,8 @@ DAMAGED_RETRY_MS = 60_000
 RELOAD_GAIN_MS = 400  # loading again is worthwhile once a checkpoint shows that deadlines are this late
 CHECKPOINT_MS_MIN = 1_000
 CHECKPOINT_MS_MAX = 60_000
+DOWNTIME_MS_MAX = 86_400_000  # a clock that is years ahead at boot does no more than a day's outage
+DOWNTIME_SLACK_MS = 500  # is not counted, since a timestamp may trail the clocks, and they differ a little
 
 
 def checkpoint_interval(age_ms: int) -> int:
@@ -32,7 +37,10 @@ def checkpoint_interval(age_ms: int) -> int:
 
 
 class Countdown:
-    __slots__ = ("_clock", "_measured_at", "_outdated", "_pool", "_seen", "_starts", "_timers", "has_backlog", "queue")
+    __slots__ = (
+        "_clock", "_measured_at", "_outdated", "_pool", "_seen", "_starts", "_timers", "has_backlog", "lacks_downtime",
+        "queue",
+    )  # fmt: skip
 
     def __init__(self, timers: Timers, clock: Clock, pool: TimerPool, known_at: int | None = None) -> None:
         """`known_at`: a past time at which this state of the timers existed already."""
@@ -45,6 +53,7 @@ class Countdown:
         self._outdated = False  # `_starts` gives notably earlier deadlines than the queue has
         self._measured_at: int | None = None  # the last checkpoint; None = one is wanted now
         self.has_backlog = False  # time has passed in which no key could expire, and this replica has not led since
+        self.lacks_downtime = False  # the replica was down for an unknown time, which no leader has counted since
         self.serve_reads()
 
     @property
@@ -87,6 +96,27 @@ class Countdown:
         self._starts = timeline.thinned(best, now)
         if not best:
             self._seen = SeenStarts()
+
+    # -- reboots
+
+    def count_downtime(self, stamp: int) -> None:
+        """Count what the store's time, which is `stamp` or later, shows beyond the timers' recorded ages."""
+        timers, now = self._timers, self._now()
+        last = max(timers.stamp, timers.serial // timeline.SERIALS_PER_MS)
+        elapsed = timers.elapsed_at(min(stamp, last + DOWNTIME_MS_MAX))
+        self._learn(timeline.shifted(elapsed, now + DOWNTIME_SLACK_MS), now)
+        self._end_downtime()
+
+    def follow_leader(self, known_at: int | None) -> None:
+        """`follow`, for a new entry of the current leader, which has counted any downtime."""
+        is_settled = self._timers.measured or not self._starts
+        self.follow(known_at)
+        if is_settled:
+            self._end_downtime()
+
+    def _end_downtime(self) -> None:
+        self.lacks_downtime = self._outdated = False
+        self.queue.read_again(at_once=True)
 
     # -- loading
 
@@ -168,7 +198,7 @@ class Countdown:
         child = Countdown(timers, self._clock, self._pool)
         child.queue = self.queue.split(key)
         child._starts, child._seen, child._outdated = self._starts, self._seen, self._outdated
-        child.has_backlog = self.has_backlog
+        child.has_backlog, child.lacks_downtime = self.has_backlog, self.lacks_downtime
         return child
 
     def absorb(self, key: bytes, source: Countdown) -> None:

@@ -48,6 +48,8 @@ def apply_merge_step(
                 source = hand_over(replica, step, index)
                 if source is None:
                     return False
+                if source.countdown.lacks_downtime:  # it may have been frozen ever since, and so had no checkpoint
+                    source.countdown.count_downtime(stamp)
             epochs = {state.site_epoch, source.state.site_epoch if source and source.state else state.site_epoch}
             outcome = state.apply_commit_merge(index, term, stamp, step, source.state if source is not None else None)
             if source is not None:
@@ -55,6 +57,7 @@ def apply_merge_step(
                 replica.lease_clock.absorb(step.source.start, source.lease_clock)
                 if len(epochs) > 1:  # one half was still passive
                     replica.count_anew(state)
+                if len(epochs) > 1 or source.countdown.has_backlog:
                     replica.note_backlog()
                 _retire_source(source, replica)
     replica.stamps.on_applied(state.stamp, replica.environment.clock.boot_ms(), state.corrected.stamp)

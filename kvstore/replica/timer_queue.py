@@ -239,9 +239,11 @@ class TimerQueue:
         """False while a partition awaits its first reading. One that is damaged has had it."""
         return not any(one.unread and not one.paused_until for one in self._partitions)
 
-    def read_again(self) -> None:
+    def read_again(self, *, at_once: bool = False) -> None:
         for partition in self._partitions:
             partition.unread = True
+            if at_once:
+                partition.paused_until = 0
 
     def _wanting(self) -> list[tuple[int, int]]:
         """(time, index) of the partitions that must be read: the unread, and those that are running out of timers."""

@@ -10,7 +10,7 @@ from jepsen.checker.history import pair
 from jepsen.sim import plan, swarm
 from jepsen.sim.simulation import run_plan
 from jepsen.sim.workloads import SIMULATED
-from jepsen.workloads.ttl_check import MISSING, TtlCheck
+from jepsen.workloads.ttl_check import MISSING, REBOOT, TtlCheck
 from tests.jepsen.scripted_histories import history
 
 Steps = list[tuple[Any, ...]]
@@ -32,10 +32,16 @@ def events(arrival: int, *values: int | None, error: str | None = None) -> Steps
     return op(59_990, "poll", [[[7, value, 60 - arrival / 1_000] for value in values], error])
 
 
+def fault(at: int, f: str, clock_ms: int) -> Steps:
+    return [("nemesis", "info", f, None, ["n1", clock_ms], at)]
+
+
 PUT = put(0, 1.0, 1)
 EMPTY = op(50_000, "drain", [])
 
 VALID = [
+    PUT + fault(100, REBOOT, 100) + op(500, "ttl", 0.3) + op(800, "read", MISSING),
+    PUT + fault(100, REBOOT, 0) + fault(200, "clock", 2_000) + op(300, "read", MISSING),
     PUT + op(500, "read", 1) + op(600, "ttl", 0.4) + op(995, "read", MISSING) + EMPTY + events(1_001, 1, None),
     PUT + renew(500, 0.1) + events(601, 1, None),
     PUT + renew(500, 2.0, "info") + op(1_000, "read", MISSING) + events(1_001, 1, None),
@@ -45,6 +51,9 @@ VALID = [
     put(0, 0.1, 1, "info") + put(500, None, 2) + op(700, "read", MISSING) + events(700, 2, 1, None),
 ]
 INVALID = [
+    ("early", PUT + fault(100, REBOOT, 0) + op(980, "read", MISSING)),
+    ("early", PUT + fault(100, REBOOT, 100) + op(700, "read", MISSING)),
+    ("early", PUT + fault(200, "clock", 2_000) + op(300, "read", MISSING) + fault(400, REBOOT, 100)),
     ("0.0100 s early", PUT + op(980, "read", MISSING)),
     ("early", PUT + op(500, "renew", MISSING, [0.1])),
     ("0.0010 s early", PUT + events(999, 1, None)),
