@@ -277,12 +277,14 @@ groups:
           runbook: docs/runbooks/standby-behind.md
 
       - alert: KvstoreSiteClosed
-        expr: max by (job, role) (kvstore_site_role{role=~"fenced|promoting"}) > 0
+        expr: >-
+          max by (job, role) (kvstore_site_role{role=~"fenced|promoting"}) > 0
+          or label_replace(min by (job) (kvstore_site_closed) > 0, "role", "closed", "", "")
         for: 2m
         labels: {severity: warn}
         annotations:
           summary: "The cluster is {{ $labels.role }}, and refuses clients"
-          description: "Another cluster was promoted in its place, or a demotion or promotion has not finished."
+          description: "Another cluster was promoted in its place, a switch has not finished, or its follower has not read the archive since its start."
           runbook: docs/runbooks/site-closed.md
 
   # Every node of a host reports the same values.

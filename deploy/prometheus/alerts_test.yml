@@ -423,6 +423,9 @@ tests:
       - {series: 'kvstore_standby_lag_limit_seconds{job="kvstore",instance="n4"}', values: "0x15"}
       - {series: 'kvstore_site_role{job="kvstore",instance="n1",role="standby"}', values: "1x15"}
       - {series: 'kvstore_site_role{job="old",instance="o1",role="fenced"}', values: "0x4 1x10"}
+      - {series: 'kvstore_site_closed{job="restarted",instance="r1"}', values: "0x4 1x10"}
+      - {series: 'kvstore_site_closed{job="cut-off",instance="c1"}', values: "0x4 1x10"}
+      - {series: 'kvstore_site_closed{job="cut-off",instance="c2"}', values: "0x15"}
     promql_expr_test:
       - expr: count(ALERTS{alertname=~"KvstoreStandbyBehind|KvstoreSiteClosed",alertstate="firing"})
         eval_time: 4m
@@ -432,6 +435,7 @@ tests:
         exp_samples:
           - {labels: '{alertname="KvstoreStandbyBehind",job="kvstore"}', value: 1}
           - {labels: '{alertname="KvstoreSiteClosed",job="old"}', value: 1}
+          - {labels: '{alertname="KvstoreSiteClosed",job="restarted"}', value: 1}
 
   - name: a replaced archive is seen although some nodes are outside the meta group
     interval: 1m

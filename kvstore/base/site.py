@@ -18,14 +18,14 @@ PROBLEM_CHARS_MAX = 500
 OWN = "own"  # in place of a checksum: the keyspace is as the cluster's own last active period has left it
 
 Role = Literal["active", "fenced", "demoted", "standby", "promoting"]
-"""Only an active cluster serves clients.
+"""Only an active cluster serves clients, and a paired one only while it is open (meta/site_door.py).
 
-fenced     It may hold writes that the archive lacks: its demotion is unfinished, or another cluster was promoted.
+fenced     It may differ from the archive: its demotion is unfinished, it has lost writes, or it was replaced.
 demoted    Its operator has given it up, so it may be overwritten.
 standby    It applies the cuts of an archive.
 promoting  It has applied its last cut, and its shards are being opened.
 """
-PASSIVE: tuple[Role, ...] = ("fenced", "demoted", "standby")  # the shards refuse writes, and their timers stand still
+PASSIVE: tuple[Role, ...] = ("fenced", "demoted", "standby")  # the shards refuse clients, and nothing expires
 Event = Literal["fence", "give up", "stand by", "seal", "serve"]
 
 
@@ -49,7 +49,7 @@ TRANSITIONS: dict[Event, Transition] = {
 }
 CONDITIONS: dict[str, str] = {
     "active": "is active",
-    "fenced": "is fenced, because it is being demoted or another cluster was promoted",
+    "fenced": "is fenced, because it is being demoted, it has lost writes, or another cluster was promoted",
     "demoted": "was demoted",
     "standby": "is a standby",
     "promoting": "is being promoted",

@@ -15,7 +15,7 @@ from msgspec.structs import replace
 from kvstore.base import documents
 from kvstore.base.errors import Conflict
 from kvstore.base.ids import LOCK_KEYSPACE
-from kvstore.base.site import CONDITIONS, ENTRIES_MAX, AppliedCut, Following, Site, SiteChange, may_become
+from kvstore.base.site import CONDITIONS, ENTRIES_MAX, OWN, AppliedCut, Following, Site, SiteChange, may_become
 from kvstore.meta import policy_edits
 from kvstore.meta.archives import age_limit_seconds, archive_key, read_archives
 from kvstore.meta.keyspaces import take_next_number
@@ -53,6 +53,11 @@ def _read_cuts(meta: ShardState) -> dict[int, _StoredCut]:
     return {int(one.key.removeprefix(_CUTS)): msgspec.msgpack.decode(one.value, type=_StoredCut) for one in items}
 
 
+def applied_cuts(meta: ShardState) -> dict[int, AppliedCut]:
+    epoch = read_site(meta).epoch
+    return {number: one.cut for number, one in _read_cuts(meta).items() if one.epoch == epoch}
+
+
 def check_change(change: SiteChange, head: Head, site: Site) -> None:
     """Raises Conflict."""
     if change.turn != head.turn + 1:
@@ -74,8 +79,11 @@ def changes_policy(change: SiteChange, site: Site) -> bool:
     return _site_after(change, site) != site or bool(change.credentials or change.revoked or change.limits)
 
 
-def edited(policy: Policy, change: SiteChange, numbers: Mapping[str, int]) -> Policy:
-    """Raises KVError."""
+def edited(policy: Policy, change: SiteChange, numbers: Mapping[str, int], cuts: Mapping[int, AppliedCut]) -> Policy:
+    """`cuts` are the applied ones. Raises KVError."""
+    for number, cut in cuts.items() if change.period else ():  # a keyspace is as closed as it was on the other site
+        if cut.checksum != OWN:
+            policy = policy_edits.set_restoring(policy, number, restoring=cut.restoring)
     if (site := _site_after(change, policy.site)) != policy.site:
         policy = replace(policy, site=replace(site, locks=numbers.get(LOCK_KEYSPACE, 0)))
     gone = {*change.revoked, *(one.name for one in change.credentials)}
@@ -120,7 +128,7 @@ def lag_limit_seconds(head: Head) -> float:
 
 def describe(meta: ShardState, numbers: Mapping[str, int], now_ms: int) -> documents.Standby:
     head, site = read_head(meta), read_site(meta)
-    cuts = {number: one.cut for number, one in _read_cuts(meta).items() if one.epoch == site.epoch}
+    cuts = applied_cuts(meta)
     rows: list[documents.StandbyKeyspace] = []
     for name, lag in sorted(lags_seconds(head, numbers, now_ms).items(), key=lambda item: (-item[1], item[0])):
         number, cut = numbers.get(name), cuts.get(numbers.get(name, 0))

@@ -78,7 +78,7 @@ def test_keyspaces_credentials_limits_and_settings_come_and_go(pair):
         kv.put("key", "1")
 
 
-def test_timers_stand_still_until_the_promotion(pair):
+def test_a_promotion_counts_the_age_of_ttls_and_gives_leases_their_time_back(pair):
     old, new = pair
     for one, key in ((old, "m"), (new, "f")):
         one("shards", "split", "--at", key)
@@ -99,13 +99,13 @@ def test_timers_stand_still_until_the_promotion(pair):
         kv.put("short", "1", ttl=4)
         new.await_cuts(old.cut())
     time.sleep(6)
-    new.promote("--force")
+    new.promote("--failover")
     with new.client() as kv:
         keys = [one.key.decode() for one in kv.scan()]
-        assert keys == ["0living", "aged", "gliving", "kept", "short", "~living", "~short"]
-        assert 900 < kv.ttl("aged") < 999  # it has aged until the last cut
+        assert keys == ["0living", "aged", "gliving", "kept", "~living", "~short"]
+        assert 900 < kv.ttl("aged") < 993
         assert kv.ttl("kept") is None
-        eventually(lambda: kv.get("short") is None and kv.get("~short") is None)
+        eventually(lambda: kv.get("~short") is None)
         assert not kv.revoke_lease(ended)
         kv.revoke_lease(living)
         eventually(lambda: [one.key for one in kv.scan()] == [b"aged", b"kept"])
@@ -145,7 +145,7 @@ def test_the_applier_resumes_and_reloads_after_a_gap(pair):
     cuts = old.cut("--base")  # it has no deletes
     new.standby_follow()
     new.await_cuts(cuts)
-    new.promote("--force")
+    new.promote("--failover")
     assert new.contents() == old.contents()
 
 
@@ -164,13 +164,15 @@ def test_a_promotion_finishes_an_interrupted_cut_and_never_serves_part_of_one(pa
 
     with monkeypatch.context() as patch:
         patch.setattr(CutWriter, "write_leases", fail)
-        assert "not at a whole cut: default; keyspace default: the disk is full" in new.refusal("promote", "--force")
+        assert "not at a whole cut: default; keyspace default: the disk is full" in new.refusal(
+            "promote", "--failover", "--force"
+        )
     assert not new.status()["promotable"]
-    assert "cannot be promoted" in new("standby", "status").stdout
+    assert "not at a whole cut" in new("standby", "status").stdout
     Path("arc").rename("away")
-    assert "not at a whole cut" in new.refusal("promote", "--force")
+    assert "not at a whole cut" in new.refusal("promote", "--failover", "--force")
     Path("away").rename("arc")
-    new.promote("--force")
+    new.promote("--failover")
     assert new.contents() == old.contents()
 
 
@@ -193,11 +195,12 @@ def test_a_standby_keeps_its_last_whole_cut_when_the_archive_fails(site, pair, l
     new.standby_follow()
     eventually(lambda: new.status()["problem"])
     assert "last round failed" in new("doctor", exit_code=None).stdout
-    assert new.status()["promotable"]
+    assert not new.status()["promotable"]
+    new.refusal("promote", "--check")
     new.refusal("promote")
     if loss == "foreign":
         shutil.rmtree("arc")
-    assert not new.promote("--force")["complete"]
+    assert not new.promote("--force", *(["--failover"] if loss in ("archive", "foreign") else []))["complete"]
     assert new.contents() == wanted
 
 
@@ -222,7 +225,7 @@ def test_a_standby_without_authentication_takes_no_credentials(site):  # noqa: F
     cuts = old.cut()
     new.standby_follow()
     new.await_cuts(cuts)
-    assert "authentication is off" in new.refusal("promote")
+    assert "authentication is off" in new.refusal("promote", "--failover")
 
 
 def test_a_standby_that_lacks_a_keyspace_is_not_promotable(pair):

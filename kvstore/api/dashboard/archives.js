@@ -13,7 +13,8 @@ function archiveLine({ location, age_limit_seconds: limit, keyspaces, replaced_s
 }
 
 const ROLES = {
-  fenced: ["bad", "It is being demoted, or another cluster was promoted."],
+  fenced: ["bad", "It is being demoted, it has lost writes, or another cluster was promoted."],
+  closed: ["bad", "It has yet to learn from the archive that it is still the active site. Check its follower."],
   demoted: ["warning", "It was demoted."],
   promoting: ["bad", "Its promotion has not finished."],
 };
@@ -32,10 +33,8 @@ async function pollArchives() {
   const lines = byId("archives");
   try {
     const rows = (await fetchJson("/v1/archives")).filter((row) => row.keyspaces.length);
-    if (!rows.length) {
-      const site = await fetchJson("/v1/standby").catch(() => null); // refused until an upgrade has finished
-      if (site && site.role !== "active") return lines.replaceChildren(roleLine(site));
-    }
+    const site = await fetchJson("/v1/standby").catch(() => null); // refused until an upgrade has finished
+    if (site && (site.role !== "active" || site.closed)) return lines.replaceChildren(roleLine(site.role === "active" ? { ...site, role: "closed" } : site));
     const none = el("p", {}, el("span", { class: "pill" }, "none"), " No continuous backup runs. ", el("code", {}, "kvctl archive follow"), " starts one.");
     lines.replaceChildren(...(rows.length ? rows.map(archiveLine) : [none]));
   } catch (error) {

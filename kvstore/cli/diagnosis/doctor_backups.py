@@ -3,12 +3,13 @@
 import shlex
 from collections.abc import Iterator
 
-from kvstore.base.site import CONDITIONS
+from kvstore.base.site import CLOSED, CONDITIONS
 from kvstore.base.text import counted, duration_text
 from kvstore.cli.diagnosis.evidence import BAD, REMARK, WARNING, Evidence, Finding
 
 _NEXT_FOR_ROLE = {
     "fenced": [
+        "journalctl -u kvstore-archive -n 50  # on the follower's machine: says why, unless it is being demoted",
         "kvctl backup DIR  # if another cluster was promoted, this keeps the writes that it lacks",
         "kvctl standby demote URL  # finishes a demotion, and lets the cluster become the standby",
         "kvctl standby promote URL  # only if no other site is active: serve clients again",
@@ -65,7 +66,8 @@ def archives(evidence: Evidence) -> Iterator[Finding]:
             what=f"the archive at {archive['location']} is behind: {what}",
             why=f"newer writes cannot be restored from it, for this keyspace{others}",
             next=[
-                f"the cluster was restored from it, and has no follower yet: kvctl archive follow {url}"
+                f"the cluster was restored from it, and has no follower yet: kvctl standby promote {url} --failover "
+                f"if it replaces the original, and then kvctl archive follow {url}"
                 if archive["restored"]
                 else "on the follower's machine: systemctl status kvstore-archive; journalctl -u kvstore-archive -n 50",
                 f"if it was stopped on purpose: kvctl archive forget {url}",
@@ -82,6 +84,17 @@ def sites(evidence: Evidence) -> Iterator[Finding]:
             what=f"the cluster {CONDITIONS.get(role, role)}",
             why="it refuses clients",
             next=_NEXT_FOR_ROLE.get(role, ["kvctl standby status"]),
+        )
+    if evidence.is_closed:
+        yield Finding(
+            check="site_closed",
+            level=BAD,
+            what=f"the cluster {CLOSED}",
+            why="it refuses clients until its follower has read the archive, since its standby may have been promoted",
+            next=[
+                "on the follower's machine: systemctl status kvstore-archive; journalctl -u kvstore-archive -n 50",
+                "kvctl standby promote URL  # reads the archive in the follower's place",
+            ],
         )
     if standby is None:
         return
