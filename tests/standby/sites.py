@@ -3,6 +3,8 @@
 import os
 import subprocess
 import sys
+import urllib.error
+import urllib.request
 from contextlib import ExitStack
 from pathlib import Path
 
@@ -104,6 +106,16 @@ def site(tmp_path, monkeypatch):
         yield start
     for log in sorted(Path().glob("*.log")):
         print(log.name, log.read_text(), sep="\n")  # shown if the test failed
+
+
+def http(url, path, body=None, token=ROOT):
+    request = urllib.request.Request(url + path, body, {"Authorization": f"Bearer {token}"})
+    try:
+        with urllib.request.urlopen(request, timeout=10) as answer:
+            return answer.status, answer.read()
+    except urllib.error.HTTPError as error:
+        with error:
+            return error.code, error.read()
 
 
 def end(process):

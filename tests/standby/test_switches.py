@@ -3,8 +3,6 @@
 import secrets
 import threading
 import time
-import urllib.error
-import urllib.request
 from pathlib import Path
 from unittest.mock import ANY, Mock
 
@@ -20,19 +18,9 @@ from kvstore.testing.polling import eventually, until
 from tests.archive.follower_process import ROOT, contents
 from tests.archive.s3_server import imitate, s3_server, s3_url  # noqa: F401
 from tests.cli.conftest import Kvctl
-from tests.standby.sites import end, site  # noqa: F401
+from tests.standby.sites import end, http, site  # noqa: F401
 
 pytestmark = pytest.mark.slow
-
-
-def http(url, path, body=None):
-    request = urllib.request.Request(url + path, body, {"Authorization": f"Bearer {ROOT}"})
-    try:
-        with urllib.request.urlopen(request, timeout=10) as answer:
-            return answer.status, answer.read()
-    except urllib.error.HTTPError as error:
-        with error:
-            return error.code, error.read()
 
 
 def write_until_refused(kv, acknowledged, name):
