@@ -108,8 +108,8 @@ def site(tmp_path, monkeypatch):
         print(log.name, log.read_text(), sep="\n")  # shown if the test failed
 
 
-def http(url, path, body=None, token=ROOT):
-    request = urllib.request.Request(url + path, body, {"Authorization": f"Bearer {token}"})
+def http(url, path, body=None, token=ROOT, method=None):
+    request = urllib.request.Request(url + path, body, {"Authorization": f"Bearer {token}"}, method=method)
     try:
         with urllib.request.urlopen(request, timeout=10) as answer:
             return answer.status, answer.read()

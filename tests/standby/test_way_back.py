@@ -3,10 +3,12 @@
 import shutil
 from collections import Counter
 from pathlib import Path
+from unittest.mock import Mock
 
 import pytest
 
 from kvstore.backup.store import DirectoryStore
+from kvstore.remote.failure import CommandFailed
 from kvstore.standby.applier import Applier
 from kvstore.standby.promotion import Promotion
 from kvstore.testing.polling import eventually
@@ -85,7 +87,7 @@ def test_an_interrupted_promotion_does_not_finish_after_another_one(site, monkey
     new.await_cuts(old.cut())
     old.demote()
     with monkeypatch.context() as patch:
-        patch.setattr(Promotion, "_open", lambda *_: Path("absent").read_text())
+        patch.setattr(Promotion, "_open", Mock(side_effect=CommandFailed("REFUSED", "interrupted")))
         new.refusal("promote")
     assert new.status()["role"] == "promoting"
     old.promote("--failover")
@@ -155,7 +157,7 @@ def test_each_site_keeps_its_own_credentials_through_a_switch_and_back(site):  #
 def test_a_half_restored_keyspace_stays_closed_after_a_switch(site):  # noqa: F811
     old, new = site("a"), site("b")
     old("keyspaces", "create", "half")
-    old.cluster.run(lambda cluster: cluster.nodes["n1"].admin.archives.set_restoring("half", restoring=True))
+    assert http(old.cluster.endpoints[0], "/v1/restore/half", method="PUT")[0] == 200
     new.standby_follow()
     new.await_cuts(old.cut())
     old.demote()
