@@ -13,7 +13,7 @@ from functools import partial
 
 from kvstore.archive.cluster import Cluster, SiteView, Survey
 from kvstore.archive.cuts import ClusterManifest, Cut
-from kvstore.base.errors import Invalid, KVError, NotFound
+from kvstore.base.errors import Code, KVError
 from kvstore.base.retries import retry
 from kvstore.base.times import format_ms
 from kvstore.operations.snapshots import SnapshotToken
@@ -54,7 +54,7 @@ async def why_behind(
     deadline, names = now() + PATIENCE_SECONDS, {one.series: one.name for one in survey.keyspaces}
 
     def may_pass(error: KVError) -> bool:
-        return now() < deadline and not isinstance(error, NotFound | Invalid)
+        return now() < deadline and error.code in (Code.UNAVAILABLE, Code.TIMEOUT, Code.OVERLOADED)
 
     async def check(head: Cut) -> str:
         reason, name = "", names[head.keyspace.series]

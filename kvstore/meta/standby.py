@@ -157,16 +157,17 @@ def describe(meta: ShardState, numbers: Mapping[str, int], now_ms: int) -> docum
 
 
 def _obstacle(site: Site, head: Head, rows: list[documents.StandbyKeyspace], now_ms: int) -> str:
-    """What keeps a planned switch from promoting the cluster. A promotion asks after a round of its own."""
+    """What keeps a planned switch from promoting the cluster, as far as its applier has seen."""
     if site.role != "standby" or head.following is None:
         return f"the cluster {CONDITIONS[site.role]}"
-    if unfinished := sorted(row["name"] for row in rows if row["state"] != "whole"):
+    following = head.following
+    is_running = bool(following.applier) and not 0 < head.reported_ms < now_ms - UNREPORTED_MS  # 0.6 stores no time
+    ready = ("whole", "applying") if is_running and not following.problem else ("whole",)  # a promotion awaits a cut
+    if unfinished := sorted(row["name"] for row in rows if row["state"] not in ready):
         return f"these keyspaces are not at a whole cut: {', '.join(unfinished[:20])}"
-    if head.following.problem:
+    if following.problem:
         return "the applier's last round has failed"
-    if not head.following.applier or 0 < head.reported_ms < now_ms - UNREPORTED_MS:  # 0.6 stores no such time
-        return "no applier is running"
-    return ""
+    return "" if is_running else "no applier is running"
 
 
 def _state_of(cut: AppliedCut | None) -> str:

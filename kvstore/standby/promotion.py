@@ -85,9 +85,8 @@ class Promotion:
         ledger = self._ledger
         before = await persistently(self._link.cluster.site)
         await self._read_archive()
-        source = self._source
-        if ledger.role == "promoting" and source and is_replaced(source.manifest, ledger.cluster, self._descent):
-            await ledger.transit("fence")  # another site was promoted while this promotion was interrupted
+        if ledger.role == "promoting" and await self._is_outdated():
+            await ledger.transit("fence")
         if ledger.role == "active" and await self._stays_active():
             await self._open(before)
             return Outcome(was_active=True)
@@ -144,6 +143,12 @@ class Promotion:
         own = {one.series for one in (await persistently(self._link.cluster.survey)).keyspaces}
         has_begun = self._descent.is_promoted or not own.isdisjoint(source.manifest.keyspaces)
         return has_begun and not await self._why_behind(source)
+
+    async def _is_outdated(self) -> bool:
+        """Of an interrupted promotion: another site was promoted since, or this one is back from a snapshot."""
+        if (source := self._source) is None:
+            return False
+        return is_replaced(source.manifest, self._ledger.cluster, self._descent) or bool(await self._why_behind(source))
 
     async def _why_behind(self, source: Source) -> str:
         return await persistently(partial(self._link.why_behind, source, self._last_cuts))
