@@ -196,7 +196,7 @@ async def _check_upgrade(request: aiohttp.ClientRequest, send: aiohttp.ClientHan
     if response.status == 503:
         async with response:
             is_inactive = NotActive.reason.encode() in await response.content.read(4 * KIB)
-        cause = ", because its site is not active, or is closed" if is_inactive else ""
+        cause = ", because its site is not active or is closed; see kvctl standby status" if is_inactive else ""
         raise ConnectionLost(f"the node refused the stream: HTTP 503{cause}")
     return response
 
