@@ -55,6 +55,7 @@ class Outcome:
     revisions: dict[str, int] = field(default_factory=dict)  # likewise: new ones are above these
     is_complete: bool = False  # it has every write that a demoted owner has acknowledged
     was_active: bool = False  # and the archive's owner, so at most it was opened
+    was_closed: bool = False
 
 
 class Promotion:
@@ -89,7 +90,7 @@ class Promotion:
             await ledger.transit("fence")
         if ledger.role == "active" and await self._stays_active():
             await self._open(before)
-            return Outcome(was_active=True)
+            return Outcome(was_active=True, was_closed=before.is_closed)
         if ledger.role != "promoting":
             await self._check_branches()
             await self._check_owner()
@@ -172,6 +173,10 @@ class Promotion:
         if source is None:
             return self._require_failover("the archive does not show that the other site was demoted")
         manifest, owner = source.manifest, source.manifest.cluster
+        is_deposed = ledger.role in ("active", "fenced") and is_replaced(manifest, ledger.cluster, self._descent)
+        if is_deposed and not self._failover:
+            hint = "send the clients there, and make this site the standby with kvctl backup and kvctl standby demote"
+            raise CommandFailed("REFUSED", f"cluster {owner} was promoted in this one's place", hint=hint)
         if owner != ledger.cluster and not manifest.released:
             self._require_failover(f"cluster {owner} was not demoted, so it may still be serving")
         if ledger.role == "standby":

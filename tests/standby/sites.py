@@ -76,7 +76,7 @@ class Site:
         def has_them():
             rows = {row["name"]: row for row in self.status()["keyspaces"] if row["state"] == "whole"}
             return rows.keys() == cuts.keys() and all(
-                rows[name]["cut"]["number"] >= cuts[name]["number"] for name in cuts
+                rows[name]["cut"].get("number", 0) >= cuts[name]["number"] for name in cuts
             )
 
         eventually(has_them, seconds=60)

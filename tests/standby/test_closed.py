@@ -64,7 +64,7 @@ def test_a_restarted_site_is_closed_until_a_follower_or_a_promotion_has_read_the
     assert b"kvstore_site_closed 1" in http(one.cluster.endpoints[0], "/metrics")[1]
     assert "is closed until" in one("doctor", exit_code=1).stdout
     assert "only a site that serves" in one.refusal("unpair")
-    one.promote()
+    assert "open again" in one("standby", "promote", "arc").stdout
     assert answers(one) == {200}
 
     restart(one)

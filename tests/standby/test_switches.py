@@ -1,6 +1,9 @@
 """Planned switches, failovers and the way back, as the manual has them."""
 
+import json
+import random
 import secrets
+import shutil
 import threading
 import time
 from pathlib import Path
@@ -9,6 +12,9 @@ from unittest.mock import ANY, Mock
 import pytest
 
 from kvstore.admin.sites import SiteAdmin
+from kvstore.archive.catalog import Archive
+from kvstore.archive.claim import Claim
+from kvstore.backup.store import DirectoryStore
 from kvstore.base.errors import KVError, Unavailable
 from kvstore.client import SyncClient
 from kvstore.recipes import Lock
@@ -88,7 +94,7 @@ def test_a_failover_keeps_a_cut_and_the_old_site_is_fenced_and_returns_as_the_st
     assert b"not_active" in http(old.cluster.endpoints[0], "/v1/kv/default/lost")[1]
     assert "another cluster was promoted" in old("doctor", exit_code=None).stdout
     assert not old.status()["promotable"]
-    assert "was not demoted" in old.refusal("promote")
+    assert "was promoted in this one's place" in old.refusal("promote")
     new.archive_follow()
     cuts = new.cut()
     assert "lacks the writes that cluster" in old.refusal("promote", "--failover")
@@ -180,7 +186,7 @@ def test_a_cluster_that_is_founded_as_a_standby_takes_no_write_before_its_promot
     new = site("b", nodes=3, initial_role="standby", etcd_listen=("127.0.0.1:0",))
     new("tokens", "create", "own", "--role", "monitor")  # a later policy, which the founders learn
     for endpoint in new.cluster.endpoints:
-        assert "standby" in Kvctl(endpoint)("put", "key", "2", "--timeout", "1", exit_code=1).stderr
+        assert "is not active" in Kvctl(endpoint)("put", "key", "2", "--timeout", "1", exit_code=1).stderr
     new.standby_follow()
     may_record.set()
     new.await_cuts(old.cut())
@@ -286,23 +292,30 @@ def test_a_promotion_that_misses_the_archive_fences_the_old_site_once_the_archiv
     assert old("get", "key").stdout.strip() == "new"
 
 
-def test_a_site_is_promoted_only_with_the_writes_of_a_copy_that_has_a_separate_history(site):  # noqa: F811
+@pytest.mark.parametrize("is_removed", [False, True])
+def test_a_site_with_a_separate_history_is_promoted_only_with_the_other_sites_writes(site, is_removed):  # noqa: F811
     old, new = site("a"), site("b")
     old("put", "key", "old")
     old.cut()
     new("restore", "arc")
-    old.demote()
     new("put", "key", "new")
-    adopter = new.start("archive", "follow", "arc", "--adopt", "--interval", "0.3")
-    eventually(lambda: "stored base" in Path("b.log").read_text(), seconds=60)
-    end(adopter)
+    (claim := Claim(Archive(DirectoryStore(Path("arc"))), random.Random(1), guest=True)).read()
+    cluster = json.loads(http(new.cluster.endpoints[0], "/v1/routes")[1])["cluster_id"]
+    claim._amend(time.time_ns() // 10**6, cluster=cluster)  # without a mark, as after a recovery
+    new.archive_follow()
+    eventually(lambda: contents()["key"][0] == "new", seconds=60)
+    returned = old.archive_follow()
+    eventually(lambda: "following" in Path("a.log").read_text(), seconds=60)
+    old.demote()
+    end(returned)
     new.demote()
 
-    (history,) = (path.name for path in Path("arc/histories").iterdir())
-    assert f"in history {history}, which has later cuts" in old.refusal("promote")
-    old.standby_follow("--history", history)
+    assert "in history main, which has later cuts" in old.refusal("promote")
+    if is_removed:
+        shutil.rmtree("arc/histories")
+    old.standby_follow(*([] if is_removed else ["--history", "main"]))
     eventually(lambda: (old.status()["following"] or {}).get("archive"))
-    assert old.promote("--history", history)["complete"]
+    assert old.promote()["complete"]
     assert old("get", "key").stdout.strip() == "new"
 
 

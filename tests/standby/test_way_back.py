@@ -91,7 +91,7 @@ def test_an_interrupted_promotion_does_not_finish_after_another_one(site, monkey
         new.refusal("promote")
     assert new.status()["role"] == "promoting"
     old.promote("--failover")
-    assert "was not demoted" in new.refusal("promote")
+    assert "was promoted in this one's place" in new.refusal("promote")
     assert (old.status()["role"], new.status()["role"]) == ("active", "fenced")
 
 

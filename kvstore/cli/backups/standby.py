@@ -225,7 +225,7 @@ def _print_promotion(target: Target, url: str, outcome: Outcome, seconds: float)
         )
         return
     if outcome.was_active:
-        click.echo("the cluster is already active, and serves clients")
+        click.echo("the site is open again" if outcome.was_closed else "the cluster is already active")
         return
     kept = ", with every write of the demoted site" if outcome.is_complete else ", without writes after these cuts"
     click.echo(f"promoted in {seconds:.1f} s{kept if cuts else ''}")
