@@ -35,6 +35,7 @@ from jepsen.sim.shrink import Shrinker
 from jepsen.sim.simulation import Result, run_plan
 from jepsen.sim.workloads import SIMULATED
 from jepsen.sites import campaign as sites
+from jepsen.sites.rounds import Round
 
 SEEDS_MAX = 400
 PATIENCE_SECONDS = 60.0
@@ -197,23 +198,23 @@ class Rounds:
 
 @dataclass(frozen=True, slots=True)
 class TwoSites:
-    """One switch or failover between real clusters (jepsen/sites), without further faults."""
+    """A few switches or failovers between real clusters (jepsen/sites), without random faults."""
 
-    kind: sites.Kind
+    rounds: tuple[Round, ...]
     layer = "real"
 
     @property
     def shown(self) -> str:
-        return f"transactions | {self.kind}"
+        return f"transactions | {', '.join(one.kind for one in self.rounds)}"
 
     def run_with(self, seed: int, patches: tuple[Patch, ...]) -> Run:
         began = time.monotonic()
         with _patched_copy(patches) as root:
             report = asyncio.run(
-                sites.Campaign(root, seed, lambda _: None, faults=False, program=root).run([self.kind])
+                sites.Campaign(root, seed, lambda _: None, faults=False, program=root).run(self.rounds)
             )
         kind, why = report.violations[0] if report.violations else ("", "")
-        if patches and kind == "stuck":
+        if patches and kind in ("stuck", "exited"):
             raise StalePatch(why)
         return Run(seed, kind, why, report.transactions, time.monotonic() - began)
 

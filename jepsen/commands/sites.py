@@ -7,11 +7,11 @@ import secrets
 import shutil
 import tempfile
 from pathlib import Path
-from typing import get_args
 
 import click
 
-from jepsen.sites.campaign import Campaign, Kind
+from jepsen.sites.campaign import Campaign
+from jepsen.sites.rounds import draw
 
 
 @click.command()
@@ -20,16 +20,17 @@ from jepsen.sites.campaign import Campaign, Kind
 def sites(rounds: int, seed: int) -> None:
     """Switch and fail over between two real clusters, under faults.
 
-    A switch must lose nothing, a promoted cluster must equal a cut of the archive, and revisions must only rise.
+    A switch must lose nothing, and a failover no stored cut. A standby must never go back, and a site that was demoted,
+    replaced or rolled back must not serve.
     """
     folder = Path(tempfile.mkdtemp(prefix="kvstore-sites-"))
     click.echo(f"{rounds} rounds, seed {seed}. Data and logs are in {folder}, which is kept unless the check passes.")
-    kinds = random.Random(seed).choices(get_args(Kind), k=rounds)
-    report = asyncio.run(Campaign(folder, seed, click.echo).run(kinds))
+    rng = random.Random(seed)
+    report = asyncio.run(Campaign(folder, seed, click.echo).run([draw(rng) for _ in range(rounds)]))
     for kind, text in report.violations:
         click.echo(f"{kind}: {text}")
-    figures = {"rounds": report.rounds, "faults": report.faults, "transactions": report.transactions}
-    click.echo(json.dumps({"valid": not report.violations, **figures}))
+    figures = {"rounds": report.rounds, "faults": +report.faults, "moments": report.moments}
+    click.echo(json.dumps({"valid": not report.violations, **figures, "transactions": report.transactions}))
     if report.violations:
         raise SystemExit(1)
     shutil.rmtree(folder)

@@ -1,6 +1,7 @@
 """Switches and fails over between two real clusters, under faults: `python -m jepsen sites`.
 
-Read first: ledger (the workload and its checks), then campaign. site runs one cluster's processes.
+Read first: rounds (what happens), then campaign (the operator). The checks are in ledger (a promoted cluster's records)
+and witnesses (who serves, and what a standby holds). stored reads the archive, and site runs one cluster's processes.
 
-Invariant: what a promoted cluster must hold follows from the clients' own records, and from the archive's files.
+Invariant: what a cluster must hold follows from the clients' own records, and from the archive's files.
 """
