@@ -1,11 +1,11 @@
-"""Archives of formats 1 and 2, written by followers from real nodes. Every later version must read them."""
+"""Archives of formats 1, 2 and 5, written by followers from real nodes. Every later version must read them."""
 
 import shutil
 from pathlib import Path
 
 import pytest
 
-from kvstore.archive import cuts, merge
+from kvstore.archive import cuts, greetings, merge
 from kvstore.archive.catalog import Archive
 from kvstore.backup.store import DirectoryStore
 from kvstore.testing import ThreadedCluster
@@ -13,6 +13,7 @@ from tests.archive.samples import GOLDEN
 from tests.cli.conftest import Kvctl
 
 GOLDEN_2 = Path(__file__).parent / "golden-2"  # of a restored cluster whose clock was a day ahead, and then corrected
+GOLDEN_5 = Path(__file__).parent / "golden-5"  # of two sites, after a planned switch
 SUCCESSOR = "0bfec4f6d5bc"
 DEFAULT = "577ab1bdf0aa9dda"
 OFFLINE = Kvctl("127.0.0.1:1")
@@ -35,7 +36,7 @@ def test_its_cuts(number, expected, leases):
         assert (found, [grant.ttl_ms for grant in merge.leases(archive, chain)]) == (expected, leases)
 
 
-@pytest.mark.parametrize(("folder", "count"), [(GOLDEN, 10), (GOLDEN_2, 12)], ids=["1", "2"])
+@pytest.mark.parametrize(("folder", "count"), [(GOLDEN, 10), (GOLDEN_2, 12), (GOLDEN_5, 10)], ids=["1", "2", "5"])
 def test_manifests_are_still_written_the_same_way(folder, count):
     kinds = {"cluster": cuts.ClusterManifest, "idle": cuts.IdleRecord}
     paths = list(folder.rglob("*.json"))
@@ -101,3 +102,32 @@ def test_each_time_of_format_2_is_restored(tmp_path):
             printed = ctl("restore", copy, "--as", f"copy{number}", "--history", *choice).stderr
             assert ctl.json("get", "k", "--keyspace", f"copy{number}")["value"] == value
             assert (f"newer cuts are in history {SUCCESSOR}" in printed) == (choice[0] == "main")
+
+
+def test_the_periods_and_the_greeting_of_format_5(tmp_path):
+    copy = str(shutil.copytree(GOLDEN_5, tmp_path / "archive"))
+    OFFLINE("archive", "verify", copy)
+    archive = Archive(DirectoryStore(GOLDEN_5))
+    listed = OFFLINE.json("archive", "list", copy)["keyspaces"]
+    first, second = (archive.cut(row["series"], 1).keyspace for row in listed)
+    assert [(one.period, one.series) for one in (first, second)] == [
+        (0, "97988e4750d3ec3a"),
+        (1799477083890, "2addadd451c23d9c"),
+    ]
+    (path,) = GOLDEN_5.glob("idle/*.json")
+    answered = cuts.decode(path.read_bytes(), cuts.IdleRecord, path.name).standbys
+    assert answered == greetings.addressed_to(archive.store, second.cluster)
+    assert [name.startswith(greetings.prefix_of(first.cluster)) for name in answered] == [True]
+
+
+@pytest.mark.slow
+def test_each_period_of_format_5_is_restored(tmp_path):
+    copy = str(shutil.copytree(GOLDEN_5, tmp_path / "archive"))
+    with ThreadedCluster(1) as cluster:
+        ctl = Kvctl(cluster.endpoints[0])
+        ctl("restore", copy, "--as", "first", "--at", "2027-01-09T06:44:40Z")
+        ctl("restore", copy, "--as", "second")
+        first, second = (
+            {item.key: item.value for item in cluster.sync_client(keyspace=name).scan()} for name in ("first", "second")
+        )
+        assert (first, second) == ({b"gone": b"1", b"k": b"first period"}, {b"k": b"second period"})
