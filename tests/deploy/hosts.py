@@ -99,7 +99,7 @@ class Hosts:
     def follow(self, block):
         """Run a block on the workstation, playing `scp` and `ssh`. Returns each command's output."""
         outputs = []
-        for command in re.split(r"\n| && (?=ssh |\()", block.strip()):
+        for command in re.split(r"(?<!&&)\n| && (?=ssh |\()", block.strip()):
             if found := re.fullmatch(r"scp -r (\S+) root@10\.77\.0\.(\d):", command):
                 self.copy(*found.groups())
             elif found := re.fullmatch(r"scp -r root@10\.77\.0\.(\d):(\S+) (\S+)", command):

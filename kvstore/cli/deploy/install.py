@@ -96,6 +96,8 @@ def install(folder: Path, wait: bool, wait_max: float, force: bool, nat: bool, n
             await installation.install_follower(verify=is_ready)
         else:
             _remove_follower()
+            if is_ready:
+                await installation.report_if_closed()
 
     _run(steps)
 
@@ -298,6 +300,13 @@ class Installation:
 
     def _failure(self, message: str) -> InstallFailed:
         return InstallFailed(message, *NODE.log(self._began))
+
+    async def report_if_closed(self) -> None:
+        """That is no failure: the follower's host may be the next to be installed."""
+        try:
+            await self._local.check_open()
+        except NotYet as error:
+            _say(f"{error}; see kvctl standby status")
 
     async def install_follower(self, *, verify: bool) -> None:
         archive, files = self._source.record.archive, self._source.follower

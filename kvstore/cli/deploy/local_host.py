@@ -20,7 +20,7 @@ from cryptography.hazmat.primitives.serialization import Encoding
 from kvstore.base import documents
 from kvstore.base.config import split_address
 from kvstore.base.ids import LOCK_KEYSPACE
-from kvstore.base.site import CONDITIONS
+from kvstore.base.site import CLOSED, CONDITIONS
 from kvstore.base.trust import Trust
 from kvstore.cli.backups.write_lock import create_lock_keyspace
 from kvstore.cli.deploy.description import HostRecord
@@ -122,6 +122,11 @@ class LocalHost:
         for node in range(len(self._urls)):
             await self._ask("/readyz", documents.Ready, node=node)
 
+    async def check_open(self) -> None:
+        """The nodes of a closed site are ready, so that its follower can reach them."""
+        if (await self._ask("/v1/routes", documents.Routes)).get("closed"):
+            raise NotYet(f"the cluster {CLOSED}")
+
     async def check_ready(self) -> None:
         """That every node serves requests, with the installed certificates and secrets."""
         await self.check_certificate()
@@ -188,6 +193,7 @@ class LocalHost:
             return self._check_applier(await self._ask("/v1/standby", documents.Standby), url)
         if role != "active":
             return f"the cluster {CONDITIONS.get(role, role)}, so the follower of {url} waits"
+        await self.check_open()
         archives = await self._ask("/v1/archives", list[documents.Archive])
         row = next((one for one in archives if one["location"] == location_of(url)), None)
         if row is None or not row["keyspaces"]:
