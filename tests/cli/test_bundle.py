@@ -264,6 +264,12 @@ def test_a_standby_has_its_own_monitoring_credential_and_keeps_its_service():
     assert b"kvctl archive follow s3://b/p" in files()["n3/kvstore-archive.service"]
 
 
+@pytest.mark.parametrize(("archive", "warns"), [("s3://b/p", False), ("s3://b/other", True), ("none", True)])
+def test_a_site_that_leaves_its_archive_is_told_to_unpair(archive, warns):
+    bundle(f"{THREE} --standby-of s3://b/p")
+    assert ("kvctl standby unpair s3://b/p" in bundle(f"--archive {archive}").stderr) == warns
+
+
 def test_a_new_bundle_uses_the_ca_that_its_directory_has():
     ca = make_ca()
     Path("c/secrets").mkdir(parents=True)

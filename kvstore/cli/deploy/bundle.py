@@ -148,7 +148,7 @@ def _describe(
     fields |= {"hosts": tuple(by_name.values()), "extra_names": tuple(dict.fromkeys(names))}
     fields |= {name: value for name, value in (("processes", processes), ("etcd", etcd)) if value is not None}
     fields["archive"] = _archive(fields.get("archive"), list(by_name), **archive_options)
-    if current is None and archive_options["standby_of"]:  # the active site's credential would replace it
+    if current is None and archive_options["standby_of"]:  # otherwise it would hide the active site's credential
         fields["monitor"] = f"prometheus-{fields['id']}"
     return Bundle(**fields)
 
@@ -209,6 +209,8 @@ def _losses(old: Bundle | None, new: Bundle) -> Iterator[str]:
         yield "if the cluster is a standby, it will apply no more cuts; --standby-of keeps that"
     if old.archive and new.archive and old.archive.url != new.archive.url:
         yield f"the archive at {old.archive.url} will get no more cuts, and the new one cannot restore earlier times"
+    if old.archive and not (new.archive and new.archive.url == old.archive.url):
+        yield f"if the cluster has had a standby, run kvctl standby unpair {old.archive.url}, or a restart can close it"
 
 
 def _warnings(bundle: Bundle, update: Update) -> Iterator[str]:
