@@ -7,6 +7,7 @@ Invariant: the commands report only what they have seen, and can be repeated aft
 
 import asyncio
 import fcntl
+import json
 import math
 import os
 import shutil
@@ -155,6 +156,16 @@ def _say(text: str) -> None:
         click.echo(visible(text))
 
 
+def waiting_reason(log: list[str]) -> str:
+    """The latest that a node without a cluster has logged, as text or as JSON."""
+    for line in reversed(log):
+        with suppress(ValueError, KeyError, TypeError):
+            line = json.loads(line)["message"]
+        if reason := line.partition("for the cluster: ")[2]:
+            return reason
+    return "other hosts do not answer"
+
+
 class Installation:
     def __init__(self, source: HostFolder, installed: HostRecord | None, *, seconds: float, force: bool) -> None:
         self._source = source
@@ -262,11 +273,7 @@ class Installation:
         try:
             await self._while_running(self._local.check_certificate)
             if not wait and await self._stays_alone():
-                reasons = [
-                    line.partition("for the cluster: ")[2]
-                    for line in NODE.log(max(self._began - 60, NODE.state().started))
-                ]
-                reason = next(filter(None, reversed(reasons)), "other hosts do not answer")
+                reason = waiting_reason(NODE.log(max(self._began - 60, NODE.state().started)))
                 _say(f"{self._name} is not ready: it has found no cluster ({reason})")
                 _say("it keeps trying; install the other hosts, and let them reach each other's ports")
                 return False
