@@ -23,6 +23,7 @@ HARMLESS = frozenset({
     "beginRestore", "endRestore", "updateKeyspace", "reportArchive", "forgetArchive", "reportStandby", "drainMember",
     "undrainMember", "drainHost", "undrainHost", "transferLeadership", "addReplica", "removeReplica", "scatterShards",
     "cancelOperator", "changeSettings", "updateToken", "revokeToken", "importPolicy", "removeRequirement",
+    "openSite",
 })
 # fmt: on
 assert HARMLESS.issubset(route.operation_id for route in ROUTES.values())

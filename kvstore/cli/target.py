@@ -94,10 +94,10 @@ class Target:
     def client(self) -> Client:
         with importing():
             from kvstore.client import Client
+            from kvstore.client.client import for_restore
 
         client = self._build(Client, keyspace=self.keyspace, timeout=self.timeout or OPERATION_SECONDS)
-        client._credentials.restores = self.restores  # applications have no use for an argument
-        return client
+        return for_restore(client) if self.restores else client
 
     def _build[R](self, kind: Callable[..., R], **options: Any) -> R:
         files = {name: getattr(self, name) for name in _CREDENTIAL_FILES}
