@@ -15,7 +15,7 @@ from kvstore.archive import greetings
 from kvstore.archive.catalog import Archive
 from kvstore.archive.claim import STEP_BACK_MS_MAX, Claim
 from kvstore.archive.cluster import SiteView, Survey
-from kvstore.archive.cuts import ClusterManifest, Cut
+from kvstore.archive.cuts import ClusterManifest
 from kvstore.archive.histories import history_at
 from kvstore.archive.history import CLOCK_WARNING_MS, CONTESTED, OpenHistory, Stored
 from kvstore.archive.location import choose_history
@@ -113,12 +113,10 @@ class _Opening:
     ) -> None:
         """Without a standby, each keyspace is checked only by its next cut, so that none waits for another."""
         setup, survey = self._setup, self._survey
-        heads: list[Cut] = stored.heads
-        has_standby = is_paired or setup.options.pairs
+        heads, has_standby = stored.heads, is_paired or setup.options.pairs
         if survey.can_pair and not setup.options.only:
-            has_standby |= bool(
-                await setup.blocking(partial(greetings.addressed_to, stored.archive.store, survey.cluster))
-            )
+            greeted = await setup.blocking(partial(greetings.addressed_to, stored.archive.store, survey.cluster))
+            has_standby = has_standby or bool(greeted)
             if not (has_standby or newest.released or later_period(survey.period, heads)):
                 return
             reason = await why_behind(setup.cluster, survey, site or await self._site(), newest, heads)
