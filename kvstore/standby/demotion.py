@@ -5,7 +5,6 @@ Invariant: a cluster that may hold writes which the archive lacks is overwritten
 """
 
 import logging
-from contextlib import suppress
 from functools import partial
 from itertools import batched
 from typing import Any
@@ -97,16 +96,17 @@ async def _is_empty(ledger: Ledger) -> bool:
     return True
 
 
-async def why_no_standby(link: Link) -> str:
-    """For an active cluster. Raises CommandFailed and the archive's errors."""
+async def why_no_standby(link: Link, *, may_be_first: bool) -> str:
+    """For an active cluster, which `may_be_first` to use the archive. Raises CommandFailed and the archive's errors."""
     if link.ledger.paired:
         return "the cluster is the active one of two sites"
     if not await _is_empty(link.ledger):
         return "the cluster is active, and is not empty"
-    with suppress(NoArchive):  # the active site may be set up later
-        if (await link.source(prefer=link.ledger.cluster)).manifest.cluster == link.ledger.cluster:
-            return "the cluster is active, and owns the archive"
-    return ""
+    try:
+        source = await link.source(prefer=link.ledger.cluster)
+    except NoArchive:  # otherwise the active site may be set up later
+        return "the cluster is the first site" if may_be_first else ""
+    return "the cluster is active, and owns the archive" if source.manifest.cluster == link.ledger.cluster else ""
 
 
 async def succeed(link: Link) -> bool:

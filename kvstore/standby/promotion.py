@@ -34,7 +34,7 @@ from kvstore.remote.failure import CommandFailed
 from kvstore.remote.reporting import note, warn
 from kvstore.remote.rest_cluster import UNMARKED
 from kvstore.restore.source import note_restoring
-from kvstore.standby.applier import BUSY_REPORT_SECONDS, Applier
+from kvstore.standby.applier import BUSY_REPORT_SECONDS, REPORT_SECONDS, Applier
 from kvstore.standby.demotion import last_order
 from kvstore.standby.greeter import Greeter
 from kvstore.standby.ledger import patiently, persistently
@@ -46,6 +46,7 @@ ROUNDS_MAX = 3  # a live owner never stops adding cuts
 RACES_MAX = 10  # with other writers of the archive or the ledger
 SILENT_SECONDS = 4 * BUSY_REPORT_SECONDS  # of an applier in the middle of a cut
 POLL_SECONDS = 0.1
+NEXT_REPORT_SECONDS = 2 * REPORT_SECONDS  # within which a running applier shows itself
 _UNREADABLE = (StoreError, BackupDamaged, NotRestorable, OSError)  # a wrong key is a mistake, which force must not hide
 
 
@@ -75,12 +76,18 @@ class Promotion:
 
     async def check(self) -> None:
         """That a planned switch would promote the cluster. It changes nothing."""
+        ledger, now = self._ledger, asyncio.get_running_loop().time
         await self._read_archive()
         await self._check_branches()
-        if self._ledger.obstacle:
-            raise CommandFailed("REFUSED", self._ledger.obstacle, hint="see kvctl standby status")
+        self._check_location()
+        turn, deadline = ledger.turn, now() + NEXT_REPORT_SECONDS
+        while not ledger.obstacle and ledger.turn == turn and now() < deadline:  # it is to archive the new site
+            await asyncio.sleep(POLL_SECONDS)
+            await ledger.read()
+        if obstacle := ledger.obstacle or ("no applier is running" if ledger.turn == turn else ""):
+            raise CommandFailed("REFUSED", obstacle, hint="see kvctl standby status")
         assert self._source is not None
-        await self._link.blocking(partial(Greeter(self._ledger.cluster).try_writing, self._source))
+        await self._link.blocking(partial(Greeter(ledger.cluster).try_writing, self._source))
 
     async def run(self) -> Outcome:
         ledger = self._ledger
@@ -93,6 +100,7 @@ class Promotion:
             return Outcome(was_active=True, was_closed=before.is_closed)
         if ledger.role != "promoting":
             await self._check_branches()
+            self._check_location()
             await self._check_owner()
             await (self._leave_standby() if ledger.role == "standby" else self._seal())
         await announce_role(ledger, self._link.session)
@@ -168,6 +176,13 @@ class Promotion:
                 f"run kvctl standby follow --history {later} here first, or pass --force to give their writes up",
             )
 
+    def _check_location(self) -> None:
+        """A copy of an archive has its id. Each site's service would go on in a different one."""
+        following = self._ledger.following
+        if following and following.location not in ("", location_of(self._link.url)):
+            hint = "name the archive as the applier does; if it has moved, first restart the applier with this URL"
+            self._unless_forced(f"the standby follows {following.location}, which may be another copy", hint)
+
     async def _check_owner(self) -> None:
         ledger, source = self._ledger, self._source
         if source is None:
@@ -187,7 +202,10 @@ class Promotion:
             hint = "check the URL; if that archive is lost, pass --force"
             self._unless_forced("this cluster shares another archive with its standby", hint)
         if ledger.role != "standby" and (lacking := await self._lacking(source)):
-            hint = "promote the standby instead, or restore the archive; --force gives those writes up"
+            hint = (
+                "promote the standby instead; or demote this cluster, and promote it once it has become the standby; "
+                "or restore the archive again; --force gives those writes up"
+            )
             self._unless_forced(lacking, hint)
 
     async def _lacking(self, source: Source) -> str:
@@ -303,6 +321,8 @@ class Promotion:
             if applier.applied == before:
                 break
         await applier.confirm()
+        if source is None and not ledger.cuts:  # it is still empty, as when both sites were founded as standbys
+            return
         if ledger.unfinished:
             raise CommandFailed(
                 "REFUSED",

@@ -80,7 +80,7 @@ class Service:
         if link.ledger.role != "active":
             with suppress(*(set(ARCHIVE_ERRORS) - {KeyMismatch}), CommandFailed):  # a standby outlasts its archive
                 await link.source()
-        elif not (refusal := await demotion.why_no_standby(link)):
+        elif not (refusal := await demotion.why_no_standby(link, may_be_first=self._follower is not None)):
             await demotion.become_standby(link)
         elif self._follower is None:
             hint = "a standby begins as an empty cluster, or as one that kvctl standby demote has closed"

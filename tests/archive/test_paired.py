@@ -185,7 +185,9 @@ async def test_no_new_archive_begins_where_the_cluster_has_had_one(world):
     for attempt in (world.started, world.guest().cut):
         with pytest.raises(Gone):
             await attempt()
-    assert not world.store.files
+    async with running(world.follower()) as daemon:  # the volume may return
+        await asyncio.sleep(100)
+        assert not (daemon.done() or world.store.files)
 
 
 @in_virtual_time

@@ -126,6 +126,35 @@ def test_a_standby_of_a_copy_of_the_archive_is_not_promotable(site):  # noqa: F8
     assert new.status()["role"] == "standby"
 
 
+def test_a_switch_needs_a_running_applier_and_its_archive(site, monkeypatch):  # noqa: F811
+    old, new = site("a"), site("b")
+    applier = new.standby_follow()
+    new.await_cuts(old.cut())
+    end(applier)
+    shutil.copytree("arc", "copy")
+    monkeypatch.setattr("kvstore.standby.promotion.NEXT_REPORT_SECONDS", 1)
+    assert "no applier is running" in new.refusal("promote", "--check")
+    old.archive = new.archive = ("copy",)
+    assert "may be another copy" in new.refusal("promote", "--check")
+    old.demote()
+    assert "may be another copy" in new.refusal("promote")
+    new.standby_follow()
+    eventually(lambda: new.status()["location"].endswith("copy"), seconds=60)
+    assert new.promote()["complete"]
+
+
+@pytest.mark.parametrize("role", ["active", "standby"])
+def test_an_empty_site_can_be_the_first(site, role):  # noqa: F811
+    one = site("a", initial_role=role)
+    one.standby_follow("--and-archive")
+    if role == "standby":
+        eventually(lambda: one.status()["problem"], seconds=60)
+        one.promote("--failover", "--force")
+    eventually(lambda: one.status()["paired"], seconds=60)
+    one("put", "key", "1")
+    assert one.cut()
+
+
 def test_each_site_keeps_its_own_credentials_through_a_switch_and_back(site):  # noqa: F811
     old, new = site("a"), site("b")
     tokens = {one: one.json("tokens", "create", "prometheus", "--role", "monitor")["token"] for one in (old, new)}

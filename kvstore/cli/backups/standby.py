@@ -181,7 +181,7 @@ async def promote(
         async with _link(target, storage, url, history, Options()) as (link, _):
             promotion = Promotion(link, failover=failover, force=force)
             if not check:
-                return _print_promotion(target, url, await promotion.run(), time.monotonic() - begun)
+                return _print_promotion(target, url, await promotion.run(), time.monotonic() - begun, failover)
             await promotion.check()
     if target.json:
         print_json({"url": url, "promotable": True})
@@ -206,7 +206,7 @@ async def unpair(target: Target, storage: Storage, url: str) -> None:
         click.echo("the site is not paired")
 
 
-def _print_promotion(target: Target, url: str, outcome: Outcome, seconds: float) -> None:
+def _print_promotion(target: Target, url: str, outcome: Outcome, seconds: float, failover: bool) -> None:
     cuts = {
         name: {"time": format_ms(cut.time_ms), "number": cut.number, "cluster": cut.cluster, "series": cut.series}
         for name, cut in outcome.cuts.items()
@@ -228,7 +228,9 @@ def _print_promotion(target: Target, url: str, outcome: Outcome, seconds: float)
         click.echo("the site is open again" if outcome.was_closed else "the cluster is already active")
         return
     kept = ", with every write of the demoted site" if outcome.is_complete else ", without writes after these cuts"
-    click.echo(f"promoted in {seconds:.1f} s{kept if cuts else ''}")
+    if not cuts:
+        kept = ", with its own data, and without the other site's later writes" if failover else ""
+    click.echo(f"promoted in {seconds:.1f} s{kept}")
     for name, cut in cuts.items():
         click.echo(f"keyspace {name}: the cut of {cut['time']}")
     note("restart the programs that used the other site, and check that an archive follower runs here")
