@@ -25,7 +25,7 @@ MAPS = "/api/v1/namespaces/default/configmaps"
 @pytest.fixture
 def sites(site):  # noqa: F811
     old, new = (site(name, etcd_listen=("127.0.0.1:0",), root_tokens=()) for name in "ab")
-    old("put", "key", "1")  # the service would make an empty cluster a standby
+    old("put", "key", "1")
     old.cut()
     for one in (old, new):
         one.standby_follow("--and-archive")
