@@ -70,7 +70,7 @@ class OpenHistory:
         self._loop = asyncio.get_running_loop()
         self.options, self.archive, self.claim = options, stored.archive, stored.claim
         self.neighbours = Neighbours(setup.location, stored.name)
-        self.is_paired = is_paired
+        self.cluster_id, self.is_paired = survey.cluster, is_paired
         cluster, blocking = setup.cluster, setup.blocking
         fetcher = Fetcher(cluster, self.archive.store, blocking, bytes_per_second=options.bytes_per_second)
         self.shared = Shared(

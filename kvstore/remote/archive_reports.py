@@ -59,15 +59,21 @@ async def report_ages(
     interval: float,
     ages: Callable[[], Mapping[int, float | None]],
     standing: Callable[[], Standing] = Standing,
+    cluster: Callable[[], str] | None = None,
 ) -> None:
-    """Run until cancelled. `ages` gives, by keyspace number, the seconds since its newest cut was last current."""
+    """Run until cancelled. `ages` gives, by keyspace number, the seconds since its newest cut was last current.
+
+    `cluster` gives the id of the one that they are about. Another that has taken its address gets no report.
+    """
     pause, last_failure = FIRST_REPORT_SECONDS, ""
     while True:
         await asyncio.sleep(pause)
         if not (found := ages()):
             continue
+        report, archived = _report(url, interval, found, standing()), cluster() if cluster else None
         try:
-            await rest.change("POST", "/v1/archives", _report(url, interval, found, standing()))
+            if archived is None or archived == (await rest.routes())["cluster_id"]:
+                await rest.change("POST", "/v1/archives", report)
         except CommandFailed as failed:
             if failed.code != last_failure:
                 logger.warning("the cluster cannot monitor this archive: %s", failed.message)

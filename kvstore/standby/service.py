@@ -90,7 +90,8 @@ class Service:
         link, tasks = self._link, Tasks()
         logger.info("following every %g s into %s", follower.interval, link.url)
         try:
-            tasks.spawn(report_ages(link.ledger.rest, link.url, follower.interval, follower.ages, follower.standing))
+            figures = follower.ages, follower.standing, follower.cluster_id
+            tasks.spawn(report_ages(link.ledger.rest, link.url, follower.interval, *figures))
             await follower.run()
         finally:
             await tasks.close()

@@ -2,6 +2,7 @@
 
 import json
 import os
+import shutil
 import signal
 import socket
 import urllib.request
@@ -109,6 +110,7 @@ def test_a_replacement_is_refused_until_it_is_restored_or_adopts_the_archive(fol
 
         assert ctl.json("restore", "arc")["records"] == 1
         assert [row["restored"] for row in archives(new)] == [True]
+        ctl("standby", "promote", "arc", "--failover")
         follower = follow(ctl.endpoints, "--interval", "1h", "--retain", "30")
         eventually(lambda: len(listed(ctl)) == 2)
         assert [row["restored"] for row in archives(new)] == [False]
@@ -131,7 +133,7 @@ def test_a_replacement_is_refused_until_it_is_restored_or_adopts_the_archive(fol
         assert other.json("archive", "verify", "arc")["sound"]
 
 
-def test_a_follower_that_starts_without_its_volume_is_noticed_until_that_is_back(follow):
+def test_a_follower_that_starts_without_its_volume_is_refused_and_another_archive_there_is_noticed(follow):
     def run(until):
         follower = follow(ctl.endpoints)
         eventually(until)
@@ -145,6 +147,10 @@ def test_a_follower_that_starts_without_its_volume_is_noticed_until_that_is_back
         ctl = Kvctl(cluster.endpoints[0])
         run(lambda: any(one["has_cut"] for row in archives(cluster) for one in row["keyspaces"]))
         Path("arc").rename("volume")
+        assert "mount its volume" in ctl.error("archive", "follow", "arc", exit_code=1)
+        assert "mount its volume" in ctl.error("archive", "cut", "arc", exit_code=1)
+        ctl("archive", "cut", "other")
+        shutil.copytree("other", "arc", dirs_exist_ok=True)
         run(is_replaced)
         assert "began another archive there" in ctl("doctor", exit_code=1).stdout
         Path("arc").rename("mount-point")

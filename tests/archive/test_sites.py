@@ -43,23 +43,20 @@ def test_a_rehearsal_is_refused_while_the_follower_of_production_is_stopped(site
     follower.terminate()
     assert follower.wait(60) == 0
     copy("restore", source)  # a repetition does not begin anew
-    assert "after this copy of it was begun" in copy.error("archive", "follow", "arc", exit_code=1)
+    assert "may still be serving" in copy.error("archive", "follow", "arc", exit_code=1)
+    assert "was not demoted" in copy.error("standby", "promote", "arc", exit_code=1)
 
 
-def test_both_sites_report_that_the_old_one_has_returned(sites, follow):  # noqa: F811
+def test_both_clusters_report_that_a_copy_has_adopted_the_location(sites, follow):  # noqa: F811
     old, new = sites
-    lost = follow(old.endpoints)
+    follow(old.endpoints)
     eventually(owner)
-    lost.kill()
-    lost.wait()
     new("restore", "arc")
     new("put", "owner", "new")
-    follow(new.endpoints)
-    eventually(lambda: owner() == "new")
-    follow(old.endpoints)
+    follow(new.endpoints, "--adopt")
     for site in sites:
         eventually(lambda site=site: "another cluster is writing" in site("doctor", exit_code=None).stdout, seconds=60)
-    assert owner() == "new"
+    assert owner() == "old"
 
 
 @pytest.mark.parametrize("take", ["backup", "archive cut"])
