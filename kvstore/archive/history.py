@@ -18,7 +18,7 @@ from kvstore.archive import cuts, greetings, retention
 from kvstore.archive.audit import OnRead
 from kvstore.archive.catalog import Archive
 from kvstore.archive.claim import STEP_BACK_MS_MAX, Claim
-from kvstore.archive.cluster import Survey
+from kvstore.archive.cluster import SiteView, Survey
 from kvstore.archive.cuts import CLUSTER, ClusterManifest, Cut, IdleRecord, KeyspaceInfo
 from kvstore.archive.location import Neighbours
 from kvstore.archive.series_writer import REPLACED, Overtaken, SeriesWriter, Shared
@@ -196,9 +196,10 @@ class OpenHistory:
                 writer.wanted = int(found["number"])
         survey = await self._setup.cluster.survey()
         is_another = survey.active_period != self._survey.active_period or survey.role not in self.options.roles
-        is_another |= survey.cluster != newest.cluster or await self.has_closed(survey)
-        if is_another or newest.successor or self.must_close():
+        if is_another or survey.cluster != newest.cluster or newest.successor or self.must_close():
             raise Outdated
+        if survey.is_closed:  # which may be true of that node alone
+            await self.paired_site()
         self._survey = survey
         self.is_paired &= bool(survey.paired)
         self.is_paired |= survey.paired == self.archive.id
@@ -209,12 +210,14 @@ class OpenHistory:
         finally:
             self._adopt(survey)
 
-    async def has_closed(self, survey: Survey | None = None) -> bool:
-        """Whether the site waits for a new opening. A survey tells only of the one node that gave it."""
-        if not self.is_paired or self.options.only or (survey and not survey.is_closed):
-            return False
+    async def paired_site(self) -> SiteView | None:
+        """None unless the site is paired with this history. Raises Outdated if it waits for a new opening."""
+        if not self.is_paired or self.options.only:
+            return None
         site = await self._setup.cluster.site()
-        return site.is_closed or site.role not in self.options.roles
+        if site.is_closed or site.role not in self.options.roles:
+            raise Outdated
+        return site
 
     def _adopt(self, survey: Survey) -> None:
         listed = {keyspace.series: keyspace for keyspace in survey.keyspaces}

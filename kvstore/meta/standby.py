@@ -20,7 +20,7 @@ from kvstore.meta import policy_edits
 from kvstore.meta.archives import age_limit_seconds, archive_key, read_archives
 from kvstore.meta.keyspaces import take_next_number
 from kvstore.meta.members import all_items
-from kvstore.meta.policy import Policy, read_site
+from kvstore.meta.policy import Policy, policy_version, read_site
 from kvstore.operations import Cas, Delete, Put
 from kvstore.state.shard import ShardState
 
@@ -151,6 +151,7 @@ def describe(meta: ShardState, numbers: Mapping[str, int], now_ms: int) -> docum
         "epoch": site.epoch,
         "turn": head.turn,
         "next_keyspace": take_next_number(meta)[0],
+        "policy_version": policy_version(meta),
         "own": list(head.own),
         "following": msgspec.to_builtins(head.following),
     }

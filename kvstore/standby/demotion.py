@@ -5,6 +5,7 @@ Invariant: a cluster that may hold writes which the archive lacks is overwritten
 """
 
 import logging
+from contextlib import suppress
 from functools import partial
 from itertools import batched
 from typing import Any
@@ -17,13 +18,16 @@ from kvstore.archive.cuts import Cut
 from kvstore.archive.guest import Guest
 from kvstore.archive.histories import histories_in
 from kvstore.archive.ownership import Behind, Replaced, is_replaced
+from kvstore.backup.frames import BackupDamaged
 from kvstore.base.site import CONDITIONS, ENTRIES_MAX, OWN, AppliedCut, Following, KeyspaceCut
 from kvstore.remote.archive_reports import location_of
 from kvstore.remote.failure import CommandFailed
 from kvstore.remote.reporting import warn
+from kvstore.standby.configuration import read_policy
 from kvstore.standby.ledger import Ledger
 from kvstore.standby.link import Link
 from kvstore.standby.shards import announce_role
+from kvstore.standby.source import Source
 
 logger = logging.getLogger("kvstore.archive")
 
@@ -74,6 +78,8 @@ async def demote(link: Link, guest: Guest) -> list[Cut]:
     elif ledger.cluster in source.manifest.earlier or is_replaced(source.manifest, ledger.cluster, Descent()):
         await _fence(link)
         warn(f"cluster {source.manifest.cluster} has taken over from this one; {UNARCHIVED}")
+        if revived := await _revived_credentials(link, source):
+            warn(f"revoked or rotated only here; repeat that there: {', '.join(revived[:20])}")
     else:
         hint = "start kvctl archive follow first"
         raise CommandFailed("REFUSED", f"the archive belongs to cluster {source.manifest.cluster}", hint=hint)
@@ -81,6 +87,19 @@ async def demote(link: Link, guest: Guest) -> list[Cut]:
         raise CommandFailed("REFUSED", "another command has promoted the cluster", hint="see kvctl standby status")
     await ledger.transit("give up")
     return heads
+
+
+async def _revived_credentials(link: Link, source: Source) -> list[str]:
+    """Those that the successor still has as this cluster last archived them, although it has changed them since."""
+    ledger, newest = link.ledger, source.manifest
+    last = newest
+    with suppress(BackupDamaged):  # it has been pruned
+        last = await link.blocking(partial(source.archive.cluster_at, newest.replaced.get(ledger.cluster, 1) - 1))
+    if last.cluster != ledger.cluster:
+        return []
+    tokens = {one.name: one.token_hash for one in (await read_policy(ledger)).credentials}
+    kept = [one for one in last.policy.credentials if one in newest.policy.credentials]
+    return sorted(one.name for one in kept if tokens.get(one.name) != one.token_hash)
 
 
 async def _is_empty(ledger: Ledger) -> bool:

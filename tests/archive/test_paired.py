@@ -132,6 +132,15 @@ async def test_a_running_paired_site_finds_the_mark_long_before_its_next_cut(wor
         await asyncio.wait_for(task, 3)
 
 
+@in_virtual_time
+async def test_a_paired_site_has_a_change_of_its_policy_stored_long_before_its_next_cut(world):
+    async with running(world.follower(pairs=True, interval=3_600)):
+        await asyncio.sleep(100)
+        world.cluster.settings["changed"] = True
+        await asyncio.sleep(1)
+        assert world.archive.cluster_at().settings == {"changed": True}
+
+
 @pytest.mark.parametrize("loss", ["write", "keyspace", "period", "demotion"])
 @in_virtual_time
 async def test_a_site_that_is_behind_its_archive_stays_closed_and_stores_nothing(world, loss):

@@ -239,6 +239,7 @@ async def test_a_site_is_fenced_and_falls_behind_as_a_standby(cluster: LocalClus
     with expect("KvstoreSiteClosed", "KvstoreStandbyBehind"):
         await change(role="fenced")
         await prometheus.wait_firing("KvstoreSiteClosed")
+        await change(role="demoted")
         await change(role="standby", following=Following(applier="", location="/a", current_ms={"default": 0}))
         await prometheus.wait_firing("KvstoreStandbyBehind")
         await change(role="promoting")

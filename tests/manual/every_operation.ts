@@ -162,6 +162,7 @@ async function cluster() {
   await ok(kv.POST("/v1/ancestors", { body: { clusters: ["0123"] } }));
   await ok(kv.POST("/v1/standby", { body: { turn: 1, id: "a report" } }));
   await ok(kv.PATCH("/v1/standby", { body: { turn: 2, id: "no change", role: "active" } }));
+  await ok(kv.PUT("/v1/standby", { body: { ticket: "it is open already" } }));
   await ok(kv.PATCH("/v1/settings", { body: { rebalance: false } }));
   await soon(() => kv.POST("/v1/time/correct"));
   const [{ id, leader, replicas }] = (await ok(kv.GET("/v1/routes", { params: { query: { keyspace } } }))).shards;

@@ -183,6 +183,21 @@ def test_each_site_keeps_its_own_credentials_through_a_switch_and_back(site):  #
     eventually(lambda: accepts(new, tokens[old]))
 
 
+def test_a_replaced_site_names_the_revocations_that_the_failover_has_lost(site):  # noqa: F811
+    old, new = site("a"), site("b")
+    for name in ("revoked", "rotated", "kept", "repeated"):
+        old("tokens", "create", name, "--role", "monitor")
+    new.standby_follow()
+    new.await_cuts(old.cut())
+    for command in ("revoke revoked", "rotate rotated", "revoke repeated"):
+        old("tokens", *command.split())
+    new.promote("--failover")
+    new("tokens", "revoke", "repeated")
+    new("tokens", "create", "later", "--role", "monitor")
+    new.cut()
+    assert "repeat that there: revoked, rotated\n" in old("standby", "demote", "arc").stderr
+
+
 def test_a_half_restored_keyspace_stays_closed_after_a_switch(site):  # noqa: F811
     old, new = site("a"), site("b")
     old("keyspaces", "create", "half")

@@ -32,6 +32,7 @@ class Standby(TypedDict):
     turn: Count
     ticket: NotRequired[Annotated[str, about("For opening the site. Absent until every member can pair it.")]]
     next_keyspace: NotRequired[Annotated[Count, about("The lowest number that no keyspace has had.")]]
+    policy_version: NotRequired[Annotated[Count, about("Rises with every change of credentials or limits.")]]
     own: NotRequired[Annotated[list[str], about("The credentials that each site has for itself.")]]
     following: Annotated[dict[str, Any] | None, about("The applier's record.")]
 

@@ -114,6 +114,10 @@ async def status(target: Target) -> None:
     condition = CLOSED if role == "active" and answer.get("closed") else CONDITIONS.get(role, role)
     pairing = ", and is paired with another site" if role == "active" and answer.get("paired") else ""
     click.echo(visible(f"the cluster {condition}{source}{pairing}"))
+    if role == "active" and answer.get("closed"):
+        click.echo(
+            "its follower opens it after reading the archive, and logs what fails; see kvctl standby promote --help"
+        )
     if rows := answer["keyspaces"]:
         print_table(
             ("keyspace", "lag", "state"),
@@ -172,7 +176,7 @@ async def promote(
 
     The other site must have been demoted, unless you pass --failover. A standby first applies the newest cuts. The
     archive is then marked, so that the former site refuses clients as soon as its follower sees that. The command can
-    be repeated. It also opens an active site that is closed.
+    be repeated. It also opens an active site that is closed; with --force, even if the archive cannot be read.
     """
     if check and (failover or force):
         raise click.UsageError("--check is for a planned switch, which needs neither --failover nor --force")
