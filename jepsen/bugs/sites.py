@@ -14,8 +14,9 @@ BUGS = (
         patches=(
             Edit(
                 "kvstore.standby.demotion:demote",
-                "await _fence(link)\n        heads = await guest.release()",
-                "heads = await guest.release()\n        await __import__('asyncio').sleep(1)\n"
+                "await _fence(link)\n"
+                "        heads = await guest.release(partial(_confirm_fence, ledger, ledger.epoch))",
+                "heads = await guest.release(ledger.read)\n        await __import__('asyncio').sleep(1)\n"
                 "        await _fence(link)",
             ),
         ),

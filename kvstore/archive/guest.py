@@ -3,6 +3,7 @@
 import asyncio
 import logging
 import math
+from collections.abc import Awaitable, Callable
 from functools import partial
 
 from kvstore.archive import cuts
@@ -42,14 +43,17 @@ class Guest(Writer):
             raise StoreError("checking the cuts took longer than the archive's retention, so their time has expired")
         return heads
 
-    async def release(self) -> list[cuts.Cut]:
+    async def release(self, confirm: Callable[[], Awaitable[None]]) -> list[cuts.Cut]:
         """After `cut`, once the cluster takes no more writes: store the last cuts, and name them in the archive.
+
+        `confirm` raises unless that still holds. It runs between reading the newest manifest and adding the next.
 
         Invariant: clients wait for this, so it reads no chain again. A promotion checks the cuts that it applies.
         """
 
         async def record() -> None:
             await self._setup.blocking(self.history.claim.require)
+            await confirm()
             await self._setup.blocking(partial(self.history.claim.release, self.history.heads()))
 
         await self.catch_up()

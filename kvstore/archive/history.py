@@ -268,9 +268,8 @@ class OpenHistory:
 
         await self._setup.blocking(write)
         self._recorded = unchanged
-        await self._setup.attempt(
-            "deleting old idle records", partial(self._setup.blocking, delete_older)
-        )  # no cut depends on it
+        # No cut depends on this.
+        await self._setup.attempt("deleting old idle records", partial(self._setup.blocking, delete_older))
 
     def _may_pair(self) -> bool:
         return self._survey.can_pair and not self.options.only
@@ -282,7 +281,7 @@ class OpenHistory:
             return
         names = await setup.blocking(partial(greetings.addressed_to, store, survey.cluster))
         is_known = survey.paired == self.archive.id and names == self._greeted
-        if not is_known and (names or survey.paired or self.options.pairs):
+        if not is_known and (names or self.options.pairs or survey.paired not in ("", self.archive.id)):
             own = await setup.blocking(partial(greetings.own_credentials, store, names)) if names else None
             self.is_paired = await setup.cluster.pair(self.archive.id, own, was=survey.paired)
         self._greeted = names if self.is_paired else ()

@@ -73,8 +73,7 @@ async def demote(link: Link, guest: Guest) -> list[Cut]:
         await guest.cut()  # the slow part, and any failure, come before clients are refused
         await ledger.read()
         await _fence(link)
-        heads = await guest.release()
-        await ledger.read()  # a follower may have paired the site
+        heads = await guest.release(partial(_confirm_fence, ledger, ledger.epoch))
     elif ledger.cluster in source.manifest.earlier or is_replaced(source.manifest, ledger.cluster, Descent()):
         await _fence(link)
         warn(f"cluster {source.manifest.cluster} has taken over from this one; {UNARCHIVED}")
@@ -83,10 +82,16 @@ async def demote(link: Link, guest: Guest) -> list[Cut]:
     else:
         hint = "start kvctl archive follow first"
         raise CommandFailed("REFUSED", f"the archive belongs to cluster {source.manifest.cluster}", hint=hint)
-    if ledger.role not in ("fenced", "demoted"):
-        raise CommandFailed("REFUSED", "another command has promoted the cluster", hint="see kvctl standby status")
     await ledger.transit("give up")
     return heads
+
+
+async def _confirm_fence(ledger: Ledger, epoch: int) -> None:
+    """Taking a turn fails any promotion of this cluster that is under way. A later one marks the archive after this."""
+    await ledger.read()
+    if ledger.epoch != epoch:
+        raise CommandFailed("REFUSED", "another command has promoted the cluster", hint="see kvctl standby status")
+    await ledger.change()
 
 
 async def _revived_credentials(link: Link, source: Source) -> list[str]:

@@ -3,6 +3,7 @@
 import asyncio
 import random
 from collections import Counter
+from unittest.mock import AsyncMock
 
 import pytest
 from msgspec.structs import replace
@@ -60,6 +61,18 @@ async def test_a_greeting_pairs_the_site_and_is_answered(world):
     await world.cut(follower)
     assert (world.cluster.paired, world.cluster.own) == (world.archive.id, ("prometheus",))
     assert (world.archive.idle_record().standbys, world.check()) == ((GREETING,), 0)
+
+
+@in_virtual_time
+async def test_a_follower_with_an_outdated_survey_does_not_undo_an_unpairing(world):
+    follower = await world.started()
+    greetings.greet(world.store, GREETING, [])
+    await world.cut(follower)
+    await world.cut(follower)
+    greetings.withdraw(world.store)
+    world.cluster.paired = ""
+    await follower.history.record_idle(always=True)
+    assert world.cluster.paired == ""
 
 
 @pytest.mark.parametrize("seed", range(20))
@@ -160,7 +173,7 @@ async def test_a_site_that_is_behind_its_archive_stays_closed_and_stores_nothing
         cluster.period, world.shop.info = 0, replace(world.shop.info, period=0)
     else:
         await (guest := world.guest()).cut()
-        await guest.release()
+        await guest.release(AsyncMock())
     cluster.is_closed, files = True, dict(world.store.files)
     for attempt in (world.started, world.guest().cut):
         with pytest.raises(Behind) as raised:

@@ -1,5 +1,6 @@
 """The second switch, and what both sites must agree on: the bucket, and whose credentials are whose."""
 
+import asyncio
 import shutil
 from collections import Counter
 from pathlib import Path
@@ -7,6 +8,7 @@ from unittest.mock import Mock
 
 import pytest
 
+from kvstore.archive.guest import Guest
 from kvstore.backup.store import DirectoryStore
 from kvstore.remote.failure import CommandFailed
 from kvstore.standby.applier import Applier
@@ -93,6 +95,22 @@ def test_an_interrupted_promotion_does_not_finish_after_another_one(site, monkey
     old.promote("--failover")
     assert "was promoted in this one's place" in new.refusal("promote")
     assert (old.status()["role"], new.status()["role"]) == ("active", "fenced")
+
+
+def test_a_demotion_that_is_undone_meanwhile_releases_nothing(site, monkeypatch):  # noqa: F811
+    old, new = site("a"), site("b")
+    new.standby_follow()
+    new.await_cuts(old.cut())
+    release = Guest.release
+
+    async def release_after_a_promotion(self, confirm):
+        assert await asyncio.to_thread(old.start("standby", "promote", "arc").wait, 60) == 0
+        return await release(self, confirm)
+
+    monkeypatch.setattr(Guest, "release", release_after_a_promotion)
+    assert "another command has promoted" in old.refusal("demote")
+    assert "was not demoted" in new.refusal("promote")
+    old("put", "key", "1")
 
 
 def test_a_standby_of_a_copy_of_the_archive_is_not_promotable(site):  # noqa: F811
