@@ -70,8 +70,8 @@ class _Opening:
         is_paired = survey.paired in choice.archives
         if (newest := stored.claim.manifest) is not None:
             await self._require_current(site, stored, newest, is_paired=is_paired)
-        elif stored.closed is None and not choice.problem and await setup.cluster.knows_archive():
-            raise Gone("the location is empty, but the cluster has been archived there")
+        elif stored.closed is None and not choice.problem and await self._expects_archive():
+            raise Gone("the location is empty, but the cluster has had an archive")
         if site is not None and site.is_closed and is_paired and not await self._let_serve(site, stored):
             return None
         history = OpenHistory(setup, options, survey, stored, is_paired=is_paired)
@@ -80,6 +80,10 @@ class _Opening:
         await history.begin(survey)
         self._comment(history, options, newest)
         return history
+
+    async def _expects_archive(self) -> bool:
+        """A paired site's own service does, also before it has reported one."""
+        return bool(self._survey.paired and self._setup.options.pairs) or await self._setup.cluster.knows_archive()
 
     async def _site(self) -> SiteView:
         site, survey = await self._setup.cluster.site(), self._survey

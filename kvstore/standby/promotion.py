@@ -19,7 +19,7 @@ from functools import partial
 from kvstore.archive.catalog import NotRestorable
 from kvstore.archive.claim import Claim
 from kvstore.archive.cluster import Descent, SiteView
-from kvstore.archive.cuts import Cut
+from kvstore.archive.cuts import ClusterManifest, Cut
 from kvstore.archive.ownership import is_after_copy, is_former_owner, is_replaced
 from kvstore.archive.rollback import later_period
 from kvstore.archive.view import revision_of
@@ -28,6 +28,7 @@ from kvstore.backup.store import AlreadyExists, StoreError
 from kvstore.base.ids import family_of
 from kvstore.base.revision_floor import floor_above
 from kvstore.base.site import OWN, AppliedCut
+from kvstore.base.times import format_ms
 from kvstore.operations.mirror import StartTimers
 from kvstore.remote.archive_reports import location_of
 from kvstore.remote.failure import CommandFailed
@@ -46,6 +47,7 @@ ROUNDS_MAX = 3  # a live owner never stops adding cuts
 RACES_MAX = 10  # with other writers of the archive or the ledger
 SILENT_SECONDS = 4 * BUSY_REPORT_SECONDS  # of an applier in the middle of a cut
 POLL_SECONDS = 0.1
+SAME_INCIDENT_MS = 600_000  # a second failover this soon is more likely a second operator than a second loss
 NEXT_REPORT_SECONDS = 2 * REPORT_SECONDS  # within which a running applier shows itself
 _UNREADABLE = (StoreError, BackupDamaged, NotRestorable, OSError)  # a wrong key is a mistake, which force must not hide
 
@@ -186,7 +188,12 @@ class Promotion:
     async def _check_owner(self) -> None:
         ledger, source = self._ledger, self._source
         if source is None:
-            return self._require_failover("the archive does not show that the other site was demoted")
+            if not self._failover:
+                hint = "add --failover, once you know that no other site serves clients"
+                raise CommandFailed("REFUSED", "the archive does not show that the other site was demoted", hint=hint)
+            if ledger.role == "demoted":
+                warn("the archive still shows this cluster as demoted: promote no standby until its follower has run")
+            return
         manifest, owner = source.manifest, source.manifest.cluster
         is_deposed = ledger.role in ("active", "fenced") and is_replaced(manifest, ledger.cluster, self._descent)
         if is_deposed and not self._failover:
@@ -198,15 +205,28 @@ class Promotion:
             own = [cut for cut in self._last_cuts if cut.keyspace.cluster == ledger.cluster]
             if owner == ledger.cluster and not manifest.released and later_period(ledger.period, own):
                 self._require_failover("this cluster has forgotten that it was promoted")
+            if owner != ledger.cluster and not manifest.released:
+                await self._check_other_standby(manifest)
         elif ledger.paired not in ("", source.archive.id):
             hint = "check the URL; if that archive is lost, pass --force"
             self._unless_forced("this cluster shares another archive with its standby", hint)
         if ledger.role != "standby" and (lacking := await self._lacking(source)):
             hint = (
-                "promote the standby instead; or demote this cluster, and promote it once it has become the standby; "
+                "promote the standby instead; or demote this cluster, and let kvctl standby follow load them; "
                 "or restore the archive again; --force gives those writes up"
             )
             self._unless_forced(lacking, hint)
+
+    async def _check_other_standby(self, manifest: ClusterManifest) -> None:
+        """Of two standbys, one may have replaced the lost site already."""
+        ledger = self._ledger
+        former, at_ms = max(manifest.replaced.items(), key=lambda mark: mark[1], default=("", 0))
+        was_waiting = family_of(former) != family_of(ledger.cluster) and ledger.since_ms < at_ms
+        if was_waiting and await ledger.time_ms() < at_ms + SAME_INCIDENT_MS:
+            self._unless_forced(
+                f"cluster {manifest.cluster} has already replaced cluster {former}, at {format_ms(at_ms)}",
+                "send the clients there; if that site is lost as well, add --force",
+            )
 
     async def _lacking(self, source: Source) -> str:
         """Says which stored cuts a cluster lacks that is no standby, if any."""

@@ -14,7 +14,9 @@ from collections.abc import Coroutine
 from contextlib import suppress
 from typing import Any
 
+from kvstore.archive.claim import Superseded
 from kvstore.archive.follower import Follower
+from kvstore.archive.location import is_followed
 from kvstore.archive.ownership import Behind, Inactive, Replaced
 from kvstore.backup.encryption import KeyMismatch
 from kvstore.base.errors import KVError
@@ -68,6 +70,11 @@ class Service:
             except (Replaced, Behind) as finding:
                 self._is_waiting = True
                 await self._give_way(finding)
+            except Superseded:
+                if not self._applies:
+                    raise
+                self._is_waiting = True
+                await self._outlast_rival()
             except Inactive as error:
                 self._is_waiting = True
                 logger.info("%s until it is promoted", error)
@@ -105,6 +112,17 @@ class Service:
                 raise CommandFailed("REFUSED", message, hint="stop its clients, and then its nodes") from None
             logger.warning("%s; fencing this cluster has failed, and will be retried: %s", finding, error.message)
         await asyncio.sleep(ROLE_POLL_SECONDS)
+
+    async def _outlast_rival(self) -> None:
+        """A paired site needs a follower, so this one continues if the other stops."""
+        link = self._link
+        logger.warning("another follower has taken over the archive; this one waits while that is running")
+        with suppress(*ARCHIVE_ERRORS, CommandFailed):  # the next start reports it
+            while True:
+                source = await link.source(link.ledger.cluster, prefer=link.ledger.cluster)
+                is_own = source.manifest.cluster == link.ledger.cluster
+                if not (is_own and await is_followed(source.archive, source.manifest, link.blocking)):
+                    return
 
     async def _await_promotion(self) -> None:
         """Unlike the ledger, the routes need no role."""

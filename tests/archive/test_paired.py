@@ -87,7 +87,9 @@ def test_a_damaged_greeting_names_no_credential(world, seed):
 @in_virtual_time
 async def test_a_follower_of_another_archive_neither_answers_nor_opens(world):
     world.cluster.paired, world.cluster.is_closed = "another", True
-    follower = await world.started(pairs=True)
+    with pytest.raises(Gone):  # the site's own service has lost its volume
+        await world.started(pairs=True)
+    follower = await world.started()
     greetings.greet(world.store, GREETING, [])
     await world.cut(follower)
     await world.started(pairs=True)

@@ -9,6 +9,7 @@ import pytest
 from kvstore.base.errors import Conflict, KVError
 from kvstore.meta.site_door import OPEN_MS, Door
 from kvstore.testing.polling import eventually
+from tests.archive.follower_process import contents
 from tests.standby.sites import end, http, site  # noqa: F401
 
 KEY = "/v1/kv/default/key"
@@ -185,3 +186,14 @@ def test_a_passive_shard_refuses_reads_that_an_outdated_node_admits(site, monkey
         for read in (lambda: kv.get("key"), lambda: kv.get_many(["key", "other"]), kv.count, lambda: kv.ttl("key")):
             with pytest.raises(KVError):
                 read()
+
+
+@pytest.mark.slow
+def test_a_sites_service_continues_once_a_second_follower_has_stopped(site):  # noqa: F811
+    one, service = paired(site)
+    second = one.archive_follow()
+    eventually(lambda: "this one waits" in Path("a.log").read_text(), seconds=60)
+    end(second)
+    one("put", "key", "2")
+    eventually(lambda: contents()["key"][0] == "2", seconds=60)
+    assert service.poll() is None

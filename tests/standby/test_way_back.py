@@ -113,6 +113,16 @@ def test_a_demotion_that_is_undone_meanwhile_releases_nothing(site, monkeypatch)
     old("put", "key", "1")
 
 
+def test_a_second_standby_does_not_displace_the_one_that_has_just_taken_over(site):  # noqa: F811
+    old, new, other = site("a"), site("b"), site("c")
+    for one in (new, other):
+        one.standby_follow()
+        one.await_cuts(old.cut())
+    new.promote("--failover")
+    assert "has already replaced" in other.refusal("promote", "--failover")
+    other.promote("--failover", "--force")
+
+
 def test_a_standby_of_a_copy_of_the_archive_is_not_promotable(site):  # noqa: F811
     old, new = site("a"), site("b", archive=("copy",))
     old.archive_follow()

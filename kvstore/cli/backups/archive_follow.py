@@ -64,7 +64,8 @@ _REFUSAL_HINTS = {
     "or start a separate history with kvctl archive follow --adopt",
     NotPromoted: "a rehearsal needs its own location; if this cluster replaces that one, run kvctl standby promote "
     "--failover, or start a separate history with kvctl archive follow --adopt",
-    Gone: "mount its volume, or check the URL; to begin a new archive there, run kvctl archive forget URL first",
+    Gone: "mount its volume, or check the URL; to begin a new archive there, run kvctl archive forget URL first, "
+    "and on a paired site kvctl standby unpair URL",
     Behind: "fail over to the standby, or restore the archive; to give those writes up, run kvctl standby promote URL "
     "--force here",
     Replaced: "stop this cluster's clients; kvctl standby demote makes it refuse them",
