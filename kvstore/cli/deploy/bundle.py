@@ -207,10 +207,11 @@ def _losses(old: Bundle | None, new: Bundle) -> Iterator[str]:
         yield f"hosts will refuse to start until you drain and remove their nodes beyond the first {new.processes}"
     if old.archive and old.archive.standby and not (new.archive and new.archive.standby):
         yield "if the cluster is a standby, it will apply no more cuts; --standby-of keeps that"
-    if old.archive and new.archive and old.archive.url != new.archive.url:
-        yield f"the archive at {old.archive.url} will get no more cuts, and the new one cannot restore earlier times"
     if old.archive and not (new.archive and new.archive.url == old.archive.url):
-        yield f"if the cluster has had a standby, run kvctl standby unpair {old.archive.url}, or a restart can close it"
+        url = old.archive.url
+        moved = f"the archive at {url} will get no more cuts, and the new one cannot restore earlier times; "
+        unpair = f"if the cluster has had a standby, run kvctl standby unpair {url}, or a restart can close it"
+        yield moved + unpair if new.archive else unpair
 
 
 def _warnings(bundle: Bundle, update: Update) -> Iterator[str]:
