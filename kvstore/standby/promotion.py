@@ -48,7 +48,7 @@ RACES_MAX = 10  # with other writers of the archive or the ledger
 SILENT_SECONDS = 4 * BUSY_REPORT_SECONDS  # of an applier in the middle of a cut
 POLL_SECONDS = 0.1
 SAME_INCIDENT_MS = 600_000  # a second failover this soon is more likely a second operator than a second loss
-NEXT_REPORT_SECONDS = 2 * REPORT_SECONDS  # within which a running applier shows itself
+NEXT_REPORT_SECONDS = 2 * REPORT_SECONDS  # within which a running applier shows itself, and loads a small keyspace
 _UNREADABLE = (StoreError, BackupDamaged, NotRestorable, OSError)  # a wrong key is a mistake, which force must not hide
 
 
@@ -83,7 +83,10 @@ class Promotion:
         await self._check_branches()
         self._check_location()
         turn, deadline = ledger.turn, now() + NEXT_REPORT_SECONDS
-        while not ledger.obstacle and ledger.turn == turn and now() < deadline:  # it is to archive the new site
+        # The applier must be alive, since its service will archive the new site. It may be loading a new keyspace.
+        while (ledger.obstacle or ledger.turn == turn) and now() < deadline:
+            if ledger.following is None or ledger.following.problem:
+                break
             await asyncio.sleep(POLL_SECONDS)
             await ledger.read()
         if obstacle := ledger.obstacle or ("no applier is running" if ledger.turn == turn else ""):
