@@ -176,7 +176,7 @@ def test_an_empty_site_can_be_the_first(site, role):  # noqa: F811
     one = site("a", initial_role=role)
     one.standby_follow("--and-archive")
     if role == "standby":
-        eventually(lambda: one.status()["problem"], seconds=60)
+        eventually(lambda: "there is no archive" in one("standby", "status", exit_code=None).stdout, seconds=60)
         one.promote("--failover", "--force")
     eventually(lambda: one.status()["paired"], seconds=60)
     one("put", "key", "1")
