@@ -60,7 +60,13 @@ BUGS = (
         name="failover-skips-later-cuts",
         says="A failover promotes a demoted site with its own data, although its successor has stored cuts.",
         seen="classic (a failback to a former primary that has not caught up)",
-        patches=(Edit("kvstore.standby.promotion:Promotion._lacking", "if cut.order > reached and", "if False and"),),
+        patches=(
+            Edit(
+                "kvstore.standby.promotion_checks:PromotionChecks._lacking",
+                "if cut.order > reached and",
+                "if False and",
+            ),
+        ),
         world=TwoSites(
             (Round("switch", (("stop-follower", "active"),)), Round("failover", (("await-archive", "active"),)))
         ),

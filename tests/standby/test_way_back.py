@@ -9,10 +9,11 @@ from unittest.mock import Mock
 import pytest
 
 from kvstore.archive.guest import Guest
-from kvstore.backup.store import DirectoryStore
+from kvstore.backup.store import DirectoryStore, StoreError
 from kvstore.remote.failure import CommandFailed
 from kvstore.standby.applier import Applier
 from kvstore.standby.promotion import Promotion
+from kvstore.standby.source import Source
 from kvstore.testing.polling import eventually
 from tests.standby.sites import end, http, site  # noqa: F401
 
@@ -181,6 +182,25 @@ def test_an_empty_site_can_be_the_first(site, role):  # noqa: F811
     eventually(lambda: one.status()["paired"], seconds=60)
     one("put", "key", "1")
     assert one.cut()
+
+
+def test_a_standby_that_has_loaded_nothing_is_not_promoted_without_its_archive(site, monkeypatch):  # noqa: F811
+    new = site("b")
+    applier = new.standby_follow()
+    eventually(lambda: "there is no archive" in (new.status()["problem"] or ""), seconds=60)
+    end(applier)
+    old = site("a")
+    old("put", "key", "1")
+    old.cut()
+
+    new.archive = ("mistyped",)
+    assert "has loaded nothing" in new.refusal("promote", "--failover", "--force")
+    new.archive = ("arc",)
+    with monkeypatch.context() as patch:
+        patch.setattr(Source, "open", Mock(side_effect=StoreError("the bucket is unreachable")))
+        assert "has loaded nothing" in new.refusal("promote", "--failover", "--force")
+    new.promote("--failover")
+    assert new.contents() == old.contents()
 
 
 def test_each_site_keeps_its_own_credentials_through_a_switch_and_back(site):  # noqa: F811
