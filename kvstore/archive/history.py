@@ -70,7 +70,7 @@ class OpenHistory:
         self._loop = asyncio.get_running_loop()
         self.options, self.archive, self.claim = options, stored.archive, stored.claim
         self.neighbours = Neighbours(setup.location, stored.name)
-        self.cluster_id, self.is_paired = survey.cluster, is_paired
+        self.is_paired = is_paired
         cluster, blocking = setup.cluster, setup.blocking
         fetcher = Fetcher(cluster, self.archive.store, blocking, bytes_per_second=options.bytes_per_second)
         self.shared = Shared(
@@ -118,6 +118,10 @@ class OpenHistory:
             for series, writer in self.writers.items()
             if series not in self.endings
         }
+
+    @property
+    def cluster_id(self) -> str:
+        return self._survey.cluster
 
     def standing(self) -> Standing:
         return Standing(self.archive.id, self._prune_error, self.neighbours.written)

@@ -7,10 +7,10 @@ import asyncio
 import logging
 import os
 import string
-from collections.abc import Callable, Container, Mapping
+from collections.abc import Container, Mapping
 from contextlib import suppress
 from dataclasses import asdict
-from typing import Any
+from typing import TYPE_CHECKING, Any
 from urllib.parse import quote
 
 from kvstore.archive.history import Standing
@@ -20,6 +20,9 @@ from kvstore.base.site import PROBLEM_CHARS_MAX
 from kvstore.meta.archives import LOCATION_CHARS_MAX, SECONDS_MAX
 from kvstore.remote.failure import CommandFailed
 from kvstore.remote.rest import Rest
+
+if TYPE_CHECKING:
+    from kvstore.archive.follower import Follower
 
 logger = logging.getLogger("kvstore.archive")
 
@@ -53,26 +56,16 @@ async def register(rest: Rest, url: str, interval: float, only: Container[str]) 
             await rest.change("POST", "/v1/archives", _report(url, interval, dict.fromkeys(numbers), Standing()))
 
 
-async def report_ages(
-    rest: Rest,
-    url: str,
-    interval: float,
-    ages: Callable[[], Mapping[int, float | None]],
-    standing: Callable[[], Standing] = Standing,
-    cluster: Callable[[], str] | None = None,
-) -> None:
-    """Run until cancelled. `ages` gives, by keyspace number, the seconds since its newest cut was last current.
-
-    `cluster` gives the id of the one that they are about. Another that has taken its address gets no report.
-    """
+async def report_ages(rest: Rest, url: str, follower: Follower) -> None:
+    """Run until cancelled. Another cluster that has taken the archived one's address gets no report."""
     pause, last_failure = FIRST_REPORT_SECONDS, ""
     while True:
         await asyncio.sleep(pause)
-        if not (found := ages()):
+        if not (found := follower.ages()):
             continue
-        report, archived = _report(url, interval, found, standing()), cluster() if cluster else None
+        report, archived = _report(url, follower.interval, found, follower.standing()), follower.cluster_id()
         try:
-            if archived is None or archived == (await rest.routes())["cluster_id"]:
+            if archived == (await rest.routes())["cluster_id"]:
                 await rest.change("POST", "/v1/archives", report)
         except CommandFailed as failed:
             if failed.code != last_failure:

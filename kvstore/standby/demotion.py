@@ -87,7 +87,7 @@ async def demote(link: Link, guest: Guest) -> list[Cut]:
 
 
 async def _confirm_fence(ledger: Ledger, epoch: int) -> None:
-    """Taking a turn fails any promotion of this cluster that is under way. A later one marks the archive after this."""
+    """The empty change fails any promotion of this cluster that is under way. A later one marks the archive last."""
     await ledger.read()
     if ledger.epoch != epoch:
         raise CommandFailed("REFUSED", "another command has promoted the cluster", hint="see kvctl standby status")

@@ -97,8 +97,7 @@ class Service:
         link, tasks = self._link, Tasks()
         logger.info("following every %g s into %s", follower.interval, link.url)
         try:
-            figures = follower.ages, follower.standing, follower.cluster_id
-            tasks.spawn(report_ages(link.ledger.rest, link.url, follower.interval, *figures))
+            tasks.spawn(report_ages(link.ledger.rest, link.url, follower))
             await follower.run()
         finally:
             await tasks.close()

@@ -111,10 +111,11 @@ async def status(target: Target) -> None:
         return
     source = f" of {answer['location']}" if answer["location"] else ""
     role = answer["role"]
-    condition = CLOSED if role == "active" and answer.get("closed") else CONDITIONS.get(role, role)
+    is_closed = role == "active" and answer.get("closed")
+    condition = CLOSED if is_closed else CONDITIONS.get(role, role)
     pairing = ", and is paired with another site" if role == "active" and answer.get("paired") else ""
     click.echo(visible(f"the cluster {condition}{source}{pairing}"))
-    if role == "active" and answer.get("closed"):
+    if is_closed:
         click.echo(
             "its follower opens it after reading the archive, and logs what fails; see kvctl standby promote --help"
         )
@@ -185,7 +186,7 @@ async def promote(
         async with _link(target, storage, url, history, Options()) as (link, _):
             promotion = Promotion(link, failover=failover, force=force)
             if not check:
-                return _print_promotion(target, url, await promotion.run(), time.monotonic() - begun, failover)
+                return _print_promotion(target, url, await promotion.run(), time.monotonic() - begun)
             await promotion.check()
     if target.json:
         print_json({"url": url, "promotable": True})
@@ -210,7 +211,7 @@ async def unpair(target: Target, storage: Storage, url: str) -> None:
         click.echo("the site is not paired")
 
 
-def _print_promotion(target: Target, url: str, outcome: Outcome, seconds: float, failover: bool) -> None:
+def _print_promotion(target: Target, url: str, outcome: Outcome, seconds: float) -> None:
     cuts = {
         name: {"time": format_ms(cut.time_ms), "number": cut.number, "cluster": cut.cluster, "series": cut.series}
         for name, cut in outcome.cuts.items()
@@ -231,9 +232,10 @@ def _print_promotion(target: Target, url: str, outcome: Outcome, seconds: float,
     if outcome.was_active:
         click.echo("the site is open again" if outcome.was_closed else "the cluster is already active")
         return
-    kept = ", with every write of the demoted site" if outcome.is_complete else ", without writes after these cuts"
-    if not cuts:
-        kept = ", with its own data, and without the other site's later writes" if failover else ""
+    if cuts:
+        kept = ", with every write of the demoted site" if outcome.is_complete else ", without writes after these cuts"
+    else:
+        kept = ", with its own data, and without the other site's later writes" if outcome.is_failover else ""
     click.echo(f"promoted in {seconds:.1f} s{kept}")
     for name, cut in cuts.items():
         click.echo(f"keyspace {name}: the cut of {cut['time']}")
