@@ -79,13 +79,15 @@ class _Runner(Protocol):
 class _Opened:
     """What a SyncClient owns in one process."""
 
-    def __init__(self, template: Client) -> None:
+    def __init__(self, owner: SyncClient, template: Client) -> None:
         self.client = copy.copy(template)
         self.thread = LoopThread(self.client, "kvstore-client")
         self.submitter = DirectSubmitter(self.client._opened(), self.thread, template._credentials)
         self.direct = copy.copy(template)  # its single-key coroutines block instead of suspending
         self.direct._submitter = cast(Submitter, self.submitter)
         self._process = process_key()
+        self._finalizer = weakref.finalize(owner, self.stop)
+        self._finalizer.atexit = False  # atexit handlers may still use the client
 
     def stop(self) -> None:
         """Never waits, so a finalizer can call it."""
@@ -94,6 +96,7 @@ class _Opened:
             self.submitter.channels.close()
 
     def close(self) -> None:
+        self._finalizer.detach()  # it would keep the owner alive for good if the connector refers to that
         self.stop()
         self.thread.close()
 
@@ -606,10 +609,8 @@ class SyncClient:
         if opened is None:
             if self._opened and self._custom_connector:
                 raise RuntimeError("a custom connector cannot be used after a fork: create a new client in the child")
-            new = _Opened(self._template)
+            new = _Opened(self, self._template)
             opened = self._opened.setdefault(process, new)
             if opened is not new or self._closed:  # another thread opened or closed first
                 new.close()
-            else:
-                weakref.finalize(self, new.stop).atexit = False  # atexit handlers may still use the client
         return opened
