@@ -31,7 +31,11 @@ def command(*arguments: str) -> list[str]:
 
 
 def run(*arguments: str, seconds: float = RUN_SECONDS_MAX) -> subprocess.CompletedProcess[str]:
-    return subprocess.run(command(*arguments), capture_output=True, text=True, timeout=seconds, check=False)
+    try:
+        return subprocess.run(command(*arguments), capture_output=True, text=True, timeout=seconds, check=False)
+    except subprocess.TimeoutExpired as error:
+        error.add_note(b"".join(filter(None, (error.stdout, error.stderr))).decode(errors="replace"))
+        raise
 
 
 def summary(text: str) -> dict[str, Any]:
