@@ -143,9 +143,12 @@ class Campaign:
         await self._hand_over(new)
         safe, is_planned = self._stored.safe, plan.kind in ("switch", "undo")
         self._witnesses[new].allow()
+        issued = dict(self._ledger.revisions)
         promoted = await self._promote(new, *() if is_planned else ("--failover",))
         self._writers.cancel()
         await asyncio.wait([self._writers])
+        if new is old:  # its writers may have seen new revisions already, which each shard counts for itself
+            self._ledger.revisions = issued
         state = await self._check(new, promoted, self._ledger.acknowledged if is_planned else safe, plan.kind)
         if old not in self._rolled_back:  # a failover gives up the rest of its writes
             kept = {writer: min(version, state[writer]) for writer, version in self._ledger.acknowledged.items()}
