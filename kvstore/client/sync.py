@@ -79,7 +79,8 @@ class _Runner(Protocol):
 class _Opened:
     """What a SyncClient owns in one process."""
 
-    def __init__(self, owner: SyncClient, template: Client) -> None:
+    def __init__(self, owner: SyncClient) -> None:
+        template = owner._template
         self.client = copy.copy(template)
         self.thread = LoopThread(self.client, "kvstore-client")
         self.submitter = DirectSubmitter(self.client._opened(), self.thread, template._credentials)
@@ -96,7 +97,7 @@ class _Opened:
             self.submitter.channels.close()
 
     def close(self) -> None:
-        self._finalizer.detach()  # it would keep the owner alive for good if the connector refers to that
+        self._finalizer.detach()  # it would keep the owner alive forever if the connector refers to that
         self.stop()
         self.thread.close()
 
@@ -609,7 +610,7 @@ class SyncClient:
         if opened is None:
             if self._opened and self._custom_connector:
                 raise RuntimeError("a custom connector cannot be used after a fork: create a new client in the child")
-            new = _Opened(self, self._template)
+            new = _Opened(self)
             opened = self._opened.setdefault(process, new)
             if opened is not new or self._closed:  # another thread opened or closed first
                 new.close()
