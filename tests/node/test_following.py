@@ -2,7 +2,6 @@
 
 import asyncio
 from collections import deque
-from importlib import import_module
 
 import pytest
 
@@ -10,6 +9,7 @@ from kvstore.base.verdict import judge
 from kvstore.testing import LocalCluster
 from kvstore.testing.polling import until
 from raft import MessageType, RawNode
+from tests.node.gossip import all_alive
 from tests.node.members import QUICK, replicated
 
 pytestmark = pytest.mark.slow
@@ -68,9 +68,7 @@ async def test_a_replica_that_loses_messages_is_named_until_it_follows_again(mon
         await until(lambda: verdict_of(cluster)["state"] == "healthy")
 
 
-async def test_writes_splits_merges_moves_and_sleep_raise_no_alarm(monkeypatch):
-    # The driver removes a learner that is slow, or whose node it does not see in service, as on a busy machine.
-    monkeypatch.setattr(import_module("kvstore.placement.schedulers.repair"), "_resolve_learner", lambda *_, **__: None)
+async def test_writes_splits_merges_moves_and_sleep_raise_no_alarm():
     alarms = []
 
     async def watch():
@@ -94,6 +92,7 @@ async def test_writes_splits_merges_moves_and_sleep_raise_no_alarm(monkeypatch):
                 await admin.transfer(child, name)
                 await admin.merge(2, child)
             await cluster.add("n4")
+            await all_alive(cluster)
             await admin.add_replica(2, "n4")
             writing.cancel()
             await until(

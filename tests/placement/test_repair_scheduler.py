@@ -92,6 +92,13 @@ def test_additions_that_broke_off(nodes: dict[str, Any], voters: str, learner: s
     assert " ".join(map(steps_text, plans(view, repair))) == expected
 
 
+@pytest.mark.parametrize(("seconds", "expected"), [(0, ""), (LEARNER_SECONDS_MAX, "-d")])
+def test_a_learner_on_a_node_that_has_just_joined_has_the_grace_period(seconds, expected):
+    view = with_shards(view_of(nodes="abc"), "abc", learners="d")
+    view.now += seconds
+    assert " ".join(map(steps_text, plans(view, repair))) == expected
+
+
 @pytest.mark.parametrize(("seconds", "expected"), [(100, ""), (200, "-d")])
 def test_a_manually_added_learner_has_time_for_a_large_snapshot(seconds: int, expected: str) -> None:
     view = with_shards(view_of(nodes="abcd"), "abc", learners="d")

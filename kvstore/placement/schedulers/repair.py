@@ -111,7 +111,8 @@ def _resolve_learner(view: View, shard: ShardView, *, missing: int) -> Plan | No
         grace = LEARNER_SECONDS_MAX + SNAPSHOT_ALLOWANCE * (
             shard.data_bytes // view.thresholds.snapshot_bytes_per_second
         )
-        if eligible and missing <= 0 and view.learning_seconds(shard.id) < grace:
+        unknown = node not in view.nodes  # a node that has just joined is not registered at once
+        if (eligible or unknown) and missing <= 0 and view.learning_seconds(shard.id) < grace:
             return None
         if not eligible or missing <= 0:
             why = (
