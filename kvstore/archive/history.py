@@ -153,7 +153,8 @@ class OpenHistory:
         """
         numbers = {series: writer.head.number for series, writer in self.writers.items() if writer.head}
         self._checked = {series: number for series, number in self._checked.items() if numbers.get(series) == number}
-        resting, passed = [] if on_read else list(self._checked)[1:], True
+        resting = [] if on_read else list(self._checked)[1:]
+        passed = all(writer.is_head_known for writer in self.writers.values())
         for series in [one for one in numbers if one not in resting]:
             if (writer := self.writers.get(series)) is None:
                 continue

@@ -104,6 +104,7 @@ class SeriesWriter:
         self._loop = asyncio.get_running_loop()
         self.keyspace = keyspace
         self.head: Cut | None = None  # the newest manifest that can be read
+        self.is_head_known = False  # until `load` has looked for it
         self.current_at: float | None = None  # the loop time at which the keyspace last equalled `head`
         self.wanted = 0  # someone waits for a base with at least this number
         self.pin_lost = asyncio.Event()  # the head's pin has expired, or another process has stored a later cut
@@ -220,7 +221,7 @@ class SeriesWriter:
         shared = self._shared
         series = await shared.blocking(partial(shared.archive.series, self.keyspace.series))
         head = await shared.blocking(partial(shared.archive.newest, series))
-        self.head, self._head_taken = head, None
+        self.head, self.is_head_known, self._head_taken = head, True, None
         self.pins.abandon()
         self._broken = ""
         last = max(series.last, shared.unchanged.get(series.id, (0, 0))[0])

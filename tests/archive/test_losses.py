@@ -2,6 +2,7 @@
 
 import asyncio
 import copy
+import itertools
 
 import pytest
 
@@ -10,7 +11,7 @@ from kvstore.archive.catalog import NotRestorable
 from kvstore.archive.view import ArchiveView
 from kvstore.backup.encryption import Keys, NotEncrypted
 from kvstore.backup.frames import BackupDamaged
-from kvstore.backup.store import EncryptedStore, MemoryStore
+from kvstore.backup.store import EncryptedStore, MemoryStore, StoreError
 from tests.archive.model_cluster import World, in_virtual_time, running
 
 HARMS = {
@@ -137,6 +138,25 @@ async def test_a_running_follower_notices_a_missing_file_of_an_idle_keyspace():
         await asyncio.sleep(331)
     assert (world.kinds(), world.contents()) == (["base", "base"], {"a": "1", "z": "1"})
     assert [len(span.numbers) for span in world.archive.spans()] == [0, 1]
+
+
+@pytest.mark.parametrize("call", range(16))
+@in_virtual_time
+async def test_a_restarted_follower_finds_an_altered_piece_despite_an_outage(call):
+    """The bucket fails from one of the first calls until the first check of contents was due."""
+    world = World()
+    await world.started()
+    harm(world.store, world.archive.resolve("shop")[0].pieces[0].file, "last byte")
+    calls, until_ms = itertools.count(), world.wall_ms() + 45_000
+
+    def fail():
+        if next(calls) >= call and world.wall_ms() < until_ms:
+            raise StoreError("the bucket failed")
+
+    world.before_call = fail
+    async with running(world.follower()):
+        await asyncio.sleep(400)
+    assert (world.kinds(), world.contents()) == (["base", "base"], {"a": "1", "z": "1"})
 
 
 @pytest.mark.parametrize("call", range(30))
