@@ -1,10 +1,24 @@
 """Bounds how far begun work (operations/begun_work.py) may enlarge a keyspace that is at its quota. No I/O.
 
-Nodes report the bytes that they admitted for each kind of work. Those say little about growth, since a claim replaces a
-key. Sizes say nothing about its cause, and arrive late. So the collector charges a kind only for measured growth that
-its admitted bytes can explain.
+A full keyspace must still be able to drain: a consumer has to claim a message before it can delete it. So each kind of
+begun work has an *overdraft*, by which it may enlarge the keyspace beyond the quota. The node that collects the usage
+must decide how much of each is used, and has two imperfect sources:
 
-Invariant: what ordinary writes overshot the quota by is charged to nobody, however late it is measured.
+- The bytes that nodes have admitted for each kind (`drawn`). They overstate growth, since a claim replaces a key.
+- The keyspace's measured size. It arrives seconds late, and does not say which writes have caused it.
+
+So the collector charges a kind only for measured growth that its admitted bytes can account for. Growth is what exceeds
+the highest size so far. Admitted bytes that no growth follows fade away.
+
+For example, a keyspace reaches its quota of 100 MB. These reports follow closely, so nothing has faded.
+
+    Size   Newly admitted   In use afterwards
+    108    nothing          nothing              producers have overshot, and no kind is charged for that
+    108    runs 5           nothing              not measured yet
+    114    messages 50      runs 5, messages 1   the growth of 6 goes to the kinds in the order of WORK
+    112    nothing          runs 3               what is deleted is available to every kind again
+
+Invariant: a kind is charged no more than was admitted for it, however far ordinary writes have overshot the quota.
 Invariant: each kind has an overdraft of its own, and a byte of growth is charged to at most one. A flood of signals or
            a leak of leases therefore stops neither workers nor consumers.
 Invariant: a charge ends only when the keyspace shrinks, or when another process becomes the collector.
@@ -44,11 +58,11 @@ def drawn_bytes(operation: object) -> int:
 
 
 class _Account:
-    """Divides the growth of one size among kinds of work, which take the blame in the order given."""
+    """Divides the growth of one size among kinds of work, which are charged in the order given."""
 
     def __init__(self, kinds: tuple[Work, ...], size: int) -> None:
         self._size = self._peak = size
-        self._unmeasured = dict.fromkeys(kinds, 0.0)  # admitted bytes that have explained no growth yet
+        self._unmeasured = dict.fromkeys(kinds, 0.0)  # admitted bytes that no growth has been charged to yet
         self._charged = dict.fromkeys(kinds, 0)
 
     def update(self, size: int | None, drawn: Mapping[str, int], seconds: float) -> dict[str, int]:

@@ -1,7 +1,19 @@
 """Lets pools whose sizes add up to more than there is share one amount of memory.
 
-A pool that runs short takes what the others do not use, up to its size. They keep what they hold and, of their free
-room, as much as their floor. Until it runs short, a pool admits work without a look at the others.
+A node rarely needs all its pools at once, so fixed parts would refuse work while most memory is idle. But adding up all
+pools for every request is too slow. So each pool has a *limit*, which is its size less what it has `lent`, and admits
+work below that limit without a look at the others. Only a pool that runs short has the account `settle`: it lowers each
+other pool's limit to what that one holds plus its `floor`, and gives the rest to the pool that asked, up to its size.
+The floor is free room, so a pool's next small request still fits after a neighbour has taken all it could.
+
+For example, an account of 100 has a pool A of size 80 and a pool B of size 60, both with a floor of 10.
+
+                          A holds   A's limit   B holds   B's limit
+    At first                  0        10           0        10       each has lent all but its floor
+    A asks for 70            70        80           0        10       B leaves it 90, which is more than its size
+    B asks for 25            70        80           0        20       refused: A keeps 70 + 10
+    A releases 50            20        80           0        20       a release changes no limit
+    B asks for 25 again      20        30          25        60       A keeps 20 + 10
 
 Invariant: what the pools have not lent adds up to at most the account's total.
 Invariant: a pool never has less than its floor, and lending never takes the last `floor` bytes that it has free.

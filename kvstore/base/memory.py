@@ -1,7 +1,24 @@
 """A node's memory budget, and every size that follows from it.
 
-The process, the caches and the path of a write through Raft have their parts for themselves. All other pools draw on
-one account (account.py), which is the rest. Sizes are percentages of what the budget leaves above BASE_BYTES.
+BASE_BYTES covers the process itself, and its first connections and results. Sizes are percentages of the rest of the
+budget, and some have an upper limit. They fall into three groups:
+
+    Set aside, 47%     Unflushed changes (11, and as much for their flush), caches (10), a write's way through the
+                       log (13) and renewals (2). These are never lent. What remains is one account (account.py), which
+                       the other two groups share.
+    Front ends, 38%    Requests (10), responses (25), and changes that wait for watchers (3). Connections get what
+                       these leave of the account, so all of them fit at once. Requests and responses have high
+                       floors, because the largest of each must always fit.
+    Others, 84%        Open watches (21), leases (20), stored results (15), a follower's entries (16) and TLS buffers
+                       (12). A cluster that needs much of one can have it. They cannot all be full at once, so each
+                       is sure of only a sixteenth of its size.
+
+For example, a budget of 1,024 MiB leaves 912 above the base, so one percent is 9.12 MiB. The process and what is set
+aside take 501, and the account has the other 523. Its pools' sizes add up to 1,333, and their floors to 269. Leases
+alone can take 190 MiB, but are sure of only 12 while the other pools are full.
+
+The percentages are a choice, which only the invariants constrain. tests/test_memory_budget.py checks those for many
+budgets, and docs/limits.md lists the resulting capacities.
 
 Invariant: the parts that are set aside and the account add up to the budget.
 Invariant: a pool that is used alone gets its whole size.

@@ -1,9 +1,26 @@
 """Keeps a watch ahead of the writes that followed its request on the same gRPC connection.
 
-A watch starts at the revision that a linearizable read returns, and such a write can overtake that read. The write is
-not held back. Its result tells which revision it was applied to, and the watch starts there if that is earlier.
+An etcd client may send a watch request and then a put, without waiting in between, and expect the put's event. A watch
+starts after the revision that a linearizable read returns, but the put can overtake that read. Holding the put back
+would slow every write. Instead, its result tells which revision it was applied to, and the watch starts after that one
+if it is earlier.
 
-Invariant: that revision was current after the request had arrived, so a watch never starts in the past.
+Three counts order what happens on one connection:
+
+    `end`     An offset in a watch stream's input. A request is known by where it ends.
+    `calls`   The unary calls that have arrived. Only those after a request must be seen by its watch.
+    `writes`  The writes that those calls have begun. One that begins after another's result is applied later.
+
+For example, the keyspace is at revision 7.
+
+1. A watch request of 40 bytes arrives. The stream notes _Mark(end=40, calls=0), and its handler begins the read.
+2. A put arrives as call 1, and begins write 1.
+3. The put gets revision 8, and the read, which was slower, returns 8. A watch from there would miss the put.
+4. So `start` waits for write 1, which is `racing`. Its result shows that it was applied to revision 7, and the mark
+   gets revision=7 and writes=1. The watch starts after 7, and delivers the put.
+5. A put that begins now is write 2. It cannot be applied before write 1, so nothing waits for it.
+
+Invariant: a mark's revision was current after its request had arrived, so a watch never starts in the past.
 Invariant: calls are observed only while their connection has an unanswered watch request.
 """
 
