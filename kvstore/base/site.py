@@ -1,5 +1,25 @@
 """A cluster's role among the sites that share an archive, and a standby's progress: in REST and in the meta group.
 
+The commands that switch sites and apply cuts can be killed, repeated, or overtaken by their own delayed requests. Four
+numbers let a node recognize what is outdated:
+
+    `turn`    Counts the changes of the site's record in the meta group. A change names the next turn, so of two
+              writers one fails.
+    `epoch`   Counts how often the shards have closed or opened, so it is odd while they are passive. Shards store it
+              too, and an applier's write is for one epoch.
+    `period`  The time of the site's last promotion. Cuts carry it, which orders those of both sites.
+    `fence`   The revision of an attempt to apply a cut. Each is higher than the last, and a shard ignores a lower one.
+
+For example, a site is demoted and later promoted again. Each change of its role takes a turn.
+
+    Role        Epoch
+    active        0
+    fenced        1     the shards refuse writes, so the last cuts are final
+    demoted       1     those cuts are stored, and the other site can be promoted
+    standby       1     it applies the other site's cuts, each attempt with a new fence
+    promoting     2     a new period begins, and the shards open; a delayed write of epoch 1 is now refused
+    active        2
+
 Invariant: a role changes only along a row of TRANSITIONS.
 Invariant: decoding checks every bound, so a decoded document is safe to store.
 """

@@ -1,8 +1,22 @@
 """Whether this node may serve for a paired site, which another site may have replaced while it was down.
 
-Each node keeps a deadline in memory, so it starts closed. Every answer of an open meta leader extends the deadline.
-A closed leader instead hands out tickets. It opens for whoever returns one, and has learned since getting it that the
-site is still the active one: an open node, or a command that has read the archive.
+A promotion leaves a mark in the archive, but nodes do not read the archive. A site that returns after a power cut
+therefore cannot tell whether it is still the active one, and must take no write until someone has looked. A site that
+has kept running needs no such help, even while its nodes restart one by one.
+
+So each node keeps a deadline in memory, is *open* until then, and starts closed. Nodes poll the meta leader, which also
+polls itself, and every answer of an open leader extends the deadline. A closed leader hands out tickets instead. It
+opens for whoever returns one, and has learned since getting it that the site is still the active one: an open node, or
+a command that has read the archive.
+
+For example, a site loses power, and the other one is promoted.
+
+1. The nodes return closed. Their new meta leader answers their polls with tickets, which none of them may return.
+2. The site's follower gets a ticket, and then reads the archive. It finds the mark, and fences the site.
+3. Had there been no mark, it would have returned the ticket. The leader would have opened until OPEN_MS after it had
+   issued the ticket, and the polls would have opened the other nodes, and kept all of them open.
+
+In a rolling restart, a closed node may become the meta leader. The next poll of an open node then opens it.
 
 Invariant: a deadline counts from before the question was asked. A message that a pause has delayed opens nothing.
 Invariant: a ticket is worth nothing to another process, so a restart needs new evidence.

@@ -7,7 +7,18 @@ There are three kinds:
 - A step or child has completed in a task, but the `gather` or group around it has failed.
 
 Most steps have nothing to undo. One of the last two kinds therefore counts only if a compensation follows it in a
-supposition, and none did in the run.
+supposition, and none did in the run. A supposition (supposition.py) replays the code as if the call had succeeded.
+
+For example, the last attempt of `charge` times out in this code, and its error ends the run:
+
+    await charge(order)
+    compensate(refund, order)
+
+1. The run has registered no compensation, but the payment may have been made. The step is in doubt (doubt.py).
+2. A supposition gives `charge` a stand-in for its result. The code goes on, and registers `refund`.
+3. So the step has something to undo, which a rollback would miss. The run pauses with MISSING_COMPENSATION.
+
+Without the second line, the supposition would register nothing, and the run would fail as usual.
 
 Invariant: nothing here is stored. The run pauses before its first compensation, so corrected code can register more.
 """
