@@ -21,8 +21,9 @@ from kvstore.base import documents
 from kvstore.base.documents.fields import warned
 from kvstore.base.errors import Invalid, KVError, NotFound, Timeout, Unavailable
 from kvstore.base.ids import DEFAULT_KEYSPACE, DEFAULT_KEYSPACE_NAME, META_SHARD
+from kvstore.base.limits import FACTOR_PREFIX
 from kvstore.host.driver import HostDriver
-from kvstore.meta.desired_state import FACTOR_PREFIX, setting_key
+from kvstore.meta.desired_state import setting_key
 from kvstore.meta.keyspace_tombstones import deleted_in, read_deleted
 from kvstore.meta.keyspaces import keyspace_key, read_keyspaces
 from kvstore.meta.policy import Policy, Tenant

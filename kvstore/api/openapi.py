@@ -11,6 +11,7 @@ from kvstore.api.rest.openapi_schemas import JSON, RAW, TIME, TTL, Json, referen
 from kvstore.api.routes import BY_TAG, VALUE, Route
 from kvstore.base.errors import CODES, Code
 from kvstore.base.limits import (
+    ARCHIVE_LOCATION_CHARS_MAX,
     DEADLINE_MS_DEFAULT,
     ETCD_REQUEST_BYTES_MAX,
     KEY_BYTES_MAX,
@@ -20,7 +21,6 @@ from kvstore.base.limits import (
 )
 from kvstore.base.policy_document import DURATION_SECONDS_MAX
 from kvstore.base.security import PROTECTIONS
-from kvstore.meta.archives import LOCATION_CHARS_MAX
 from kvstore.operations.leases import LEASE_PAGE_MAX
 from kvstore.operations.snapshots import SNAPSHOT_TTL_MS, SNAPSHOT_TTL_MS_MAX, SNAPSHOT_TTL_MS_MIN
 from kvstore.runs.limits import (
@@ -143,7 +143,9 @@ def _query_parameters(limits: Limits) -> Json:
 def _admin_parameters() -> Json:
     return {
         "archiveLocation": {
-            **_query("location", {"type": "string", "minLength": 1, "maxLength": LOCATION_CHARS_MAX}, "As listed."),
+            **_query(
+                "location", {"type": "string", "minLength": 1, "maxLength": ARCHIVE_LOCATION_CHARS_MAX}, "As listed."
+            ),
             "required": True,
         },
         "ofMember": _query("member", {"type": "string", "pattern": NAME_PATTERN}, "Relay the request to this member."),

@@ -23,6 +23,9 @@ TXN_VISITED_KEYS_MAX = 25_000  # read by a transaction in one shard; like the ne
 TXN_VISITED_BYTES_MAX = 64 * MIB
 PREPARED_BYTES_MAX = 8 * MIB  # locks, pending writes and commit records per shard; a merge can double it
 PREPARED_ATTEMPTS_MAX = 1_024  # transactions that hold locks in one shard
+FACTOR_PREFIX = "replication_factor/"  # with a keyspace, it names the setting that overrides the cluster's factor
+ARCHIVE_LOCATION_CHARS_MAX = 256  # in a follower's report to the cluster
+ARCHIVE_REPORT_SECONDS_MAX = 10**9  # its interval, and the age of a cut
 
 # SOFT: best kept equal on all nodes, but differences are safe.
 VALUE_BYTES_MAX = 1 * MIB  # one value must not stall the loop: 1 MiB takes about 1 ms to copy, check and write

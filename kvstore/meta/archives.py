@@ -18,6 +18,7 @@ import msgspec
 from msgspec import Meta
 
 from kvstore.base import documents
+from kvstore.base.limits import ARCHIVE_LOCATION_CHARS_MAX, ARCHIVE_REPORT_SECONDS_MAX
 from kvstore.base.policy_document import UnixMs
 from kvstore.base.site import Printable
 from kvstore.meta.keyspaces import KEYSPACES_MAX
@@ -30,13 +31,11 @@ ORIGINS_KEY = b"origins"
 RESTORING_KEY = b"restoring"
 ANCESTORS_MAX = 64  # the newest are kept
 ARCHIVES_MAX = 16  # every scrape visits each archive's keyspaces
-LOCATION_CHARS_MAX = 256
-SECONDS_MAX = 10**9
 AGE_LIMIT_SECONDS_MIN = 300  # outlasts a restart of the follower or of a node
 AGE_LIMIT_INTERVALS = 3
 RESOLUTION_MS = 1_000  # less progress than this is not worth a log entry
 
-Location = Annotated[str, Meta(pattern=r"^[ -~]+$(?!\n)", max_length=LOCATION_CHARS_MAX)]
+Location = Annotated[str, Meta(pattern=r"^[ -~]+$(?!\n)", max_length=ARCHIVE_LOCATION_CHARS_MAX)]
 ClusterId = Annotated[str, Meta(min_length=1, max_length=64)]
 
 
@@ -44,7 +43,7 @@ class CutAge(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     """Seconds since the keyspace with this number last equalled its newest restorable cut, or null if unknown."""
 
     number: Annotated[int, Meta(ge=0, le=2**32)]
-    age_seconds: Annotated[float, Meta(ge=0, le=SECONDS_MAX)] | None
+    age_seconds: Annotated[float, Meta(ge=0, le=ARCHIVE_REPORT_SECONDS_MAX)] | None
 
 
 class ArchiveReport(msgspec.Struct, frozen=True, omit_defaults=True, forbid_unknown_fields=True):
@@ -55,7 +54,7 @@ class ArchiveReport(msgspec.Struct, frozen=True, omit_defaults=True, forbid_unkn
     """
 
     location: Location
-    interval_seconds: Annotated[float, Meta(gt=0, le=SECONDS_MAX)]
+    interval_seconds: Annotated[float, Meta(gt=0, le=ARCHIVE_REPORT_SECONDS_MAX)]
     keyspaces: Annotated[list[CutAge], Meta(max_length=KEYSPACES_MAX + 1)]
     prune_error: Printable = ""
     archive: Printable = ""

@@ -12,13 +12,13 @@ from typing import Any
 import msgspec
 
 from kvstore.base.errors import Invalid
+from kvstore.base.limits import FACTOR_PREFIX
 from kvstore.meta.members import all_items
 from kvstore.meta.settings import DEFAULTS, NAMES, Thresholds, changed
 from kvstore.state.shard import ShardState
 
 DRAINING_PREFIX = b"draining/"
 SETTINGS_PREFIX = b"settings/"
-FACTOR_PREFIX = "replication_factor/"
 
 
 @dataclass(frozen=True, slots=True)

@@ -16,8 +16,8 @@ from urllib.parse import quote
 from kvstore.archive.history import Standing
 from kvstore.base import documents
 from kvstore.base.ids import LOCK_KEYSPACE
+from kvstore.base.limits import ARCHIVE_LOCATION_CHARS_MAX, ARCHIVE_REPORT_SECONDS_MAX
 from kvstore.base.site import PROBLEM_CHARS_MAX
-from kvstore.meta.archives import LOCATION_CHARS_MAX, SECONDS_MAX
 from kvstore.remote.failure import CommandFailed
 from kvstore.remote.rest import Rest
 
@@ -35,16 +35,23 @@ def location_of(url: str) -> str:
     """The archive's name in the cluster: its URL or absolute path, as printable ASCII. Idempotent."""
     whole = url.rstrip("/") if "://" in url else os.path.abspath(url)
     text = quote(os.fsencode(whole), safe=string.punctuation + " ")
-    half = (LOCATION_CHARS_MAX - 3) // 2
-    return text if len(text) <= LOCATION_CHARS_MAX else f"{text[:half]}...{text[-half:]}"
+    half = (ARCHIVE_LOCATION_CHARS_MAX - 3) // 2
+    return text if len(text) <= ARCHIVE_LOCATION_CHARS_MAX else f"{text[:half]}...{text[-half:]}"
 
 
 def _report(url: str, interval: float, ages: Mapping[int, float | None], standing: Standing) -> dict[str, Any]:
     cuts = [
-        {"number": number, "age_seconds": None if age is None else round(min(max(0, age), SECONDS_MAX), 3)}
+        {
+            "number": number,
+            "age_seconds": None if age is None else round(min(max(0, age), ARCHIVE_REPORT_SECONDS_MAX), 3),
+        }
         for number, age in ages.items()
     ]
-    report = {"location": location_of(url), "interval_seconds": min(interval, SECONDS_MAX), "keyspaces": cuts}
+    report = {
+        "location": location_of(url),
+        "interval_seconds": min(interval, ARCHIVE_REPORT_SECONDS_MAX),
+        "keyspaces": cuts,
+    }
     return report | {field: ascii(text)[1:-1][:PROBLEM_CHARS_MAX] for field, text in asdict(standing).items()}
 
 

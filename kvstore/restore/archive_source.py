@@ -28,9 +28,9 @@ from kvstore.backup.piece import PieceInfo
 from kvstore.backup.piece_files import PARALLEL, Advance
 from kvstore.backup.scratch import ScratchFailed
 from kvstore.backup.store import Store
+from kvstore.base.limits import FACTOR_PREFIX
 from kvstore.base.policy_document import CredentialEntry, PolicyDocument
 from kvstore.base.times import format_ms
-from kvstore.meta.desired_state import FACTOR_PREFIX
 from kvstore.remote import failure
 from kvstore.remote.archive_reports import location_of
 from kvstore.remote.failure import CommandFailed

@@ -29,10 +29,10 @@ from kvstore.backup.scratch import ScratchFailed
 from kvstore.backup.store import StoreError
 from kvstore.base import documents
 from kvstore.base.ids import DEFAULT_KEYSPACE_NAME
+from kvstore.base.limits import FACTOR_PREFIX
 from kvstore.base.site import PROBLEM_CHARS_MAX, AppliedCut, Following, KeyspaceCut
 from kvstore.base.tasks import Tasks
 from kvstore.base.times import format_ms
-from kvstore.meta.desired_state import FACTOR_PREFIX
 from kvstore.remote import failure
 from kvstore.remote.archive_reports import location_of
 from kvstore.remote.failure import CommandFailed

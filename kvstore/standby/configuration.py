@@ -11,8 +11,8 @@ import msgspec
 from kvstore.archive.cuts import ClusterManifest
 from kvstore.backup.manifest import TIME_OFFSET
 from kvstore.base import documents
+from kvstore.base.limits import FACTOR_PREFIX
 from kvstore.base.policy_document import PolicyDocument, TenantEntry
-from kvstore.meta.desired_state import FACTOR_PREFIX
 from kvstore.restore.scope import SAME_OFFSET_MS, placement_settings, restore_settings
 from kvstore.standby.ledger import Ledger, patiently
 

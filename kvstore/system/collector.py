@@ -17,8 +17,6 @@ import gc
 import time
 from collections.abc import Callable
 
-from kvstore.base.metrics import Metrics
-
 YOUNG = 2_000  # container allocations between generation 0 collections
 MIDDLE = 10  # generation 0 collections between generation 1 collections
 NEVER = 1_000_000_000
@@ -27,8 +25,8 @@ FULL_PART = 1 / 1_000
 
 
 class Collector:
-    def __init__(self, metrics: Metrics) -> None:
-        self._metrics = metrics
+    def __init__(self, on_pause: Callable[[float], None]) -> None:
+        self._on_pause = on_pause  # gets the seconds of each collection
         self._began = 0.0
         self._handle: asyncio.TimerHandle | None = None
 
@@ -62,4 +60,4 @@ class Collector:
         if phase == "start":
             self._began = time.perf_counter()
         else:
-            self._metrics.gc_seconds.observe(time.perf_counter() - self._began)
+            self._on_pause(time.perf_counter() - self._began)

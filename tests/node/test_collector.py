@@ -35,7 +35,7 @@ def old_knot(on_end: Callable[[], None]) -> weakref.ref[Knot]:
 
 async def test_full_collections_come_by_themselves(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(collector, "FULL_SECONDS", 0.01)
-    end = Collector(Metrics(node="n1", process=False)).begin()
+    end = Collector(lambda seconds: None).begin()
     try:
         for _ in range(2):
             gone = asyncio.Event()
@@ -48,7 +48,7 @@ async def test_full_collections_come_by_themselves(monkeypatch: pytest.MonkeyPat
 
 
 async def test_slow_collections_are_scheduled_less_often(monkeypatch: pytest.MonkeyPatch) -> None:
-    subject = Collector(Metrics(node="n1", process=False))
+    subject = Collector(lambda seconds: None)
     end = subject.begin()
     try:
         for took, pause in ((0.001, FULL_SECONDS), (1.0, 1.0 / FULL_PART)):
@@ -64,7 +64,7 @@ async def test_slow_collections_are_scheduled_less_often(monkeypatch: pytest.Mon
 async def test_pauses_are_measured_and_all_is_given_back() -> None:
     before = gc.get_threshold(), list(gc.callbacks)
     metrics = Metrics(node="n1", process=False)
-    end = Collector(metrics).begin()
+    end = Collector(metrics.gc_seconds.observe).begin()
     assert gc.get_freeze_count() > 0
     assert gc.get_threshold()[2] == collector.NEVER
     gc.collect(0)

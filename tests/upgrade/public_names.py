@@ -9,9 +9,8 @@ import kvstore.recipes
 import kvstore.testing
 import kvstore.workflows
 import raft
-from kvstore.base.config import NodeConfig
 from kvstore.cli import main
-from kvstore.node import Node
+from kvstore.node import Node, NodeConfig
 
 
 def python_names(name, value):

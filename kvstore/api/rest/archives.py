@@ -9,8 +9,8 @@ from kvstore.api.http.identity import principal_of
 from kvstore.api.rest.arguments import query_of
 from kvstore.base import documents
 from kvstore.base.errors import Invalid
-from kvstore.base.limits import KIB
-from kvstore.meta.archives import LOCATION_CHARS_MAX, ArchiveReport, RestoredFrom
+from kvstore.base.limits import ARCHIVE_LOCATION_CHARS_MAX, KIB
+from kvstore.meta.archives import ArchiveReport, RestoredFrom
 from kvstore.service import shown
 from kvstore.service.protocol import Archives
 
@@ -46,7 +46,7 @@ class ArchiveEndpoint:
 
     async def forget(self, request: web.Request) -> web.Response:
         location = query_of(request, frozenset({"location"})).get("location", b"").decode("utf-8", "replace")
-        if not 0 < len(location) <= LOCATION_CHARS_MAX:
-            raise Invalid(f"location is required, and has at most {LOCATION_CHARS_MAX} characters")
+        if not 0 < len(location) <= ARCHIVE_LOCATION_CHARS_MAX:
+            raise Invalid(f"location is required, and has at most {ARCHIVE_LOCATION_CHARS_MAX} characters")
         await self._archives.forget(location)
         return document(request, documents.ArchiveDone(location=location))

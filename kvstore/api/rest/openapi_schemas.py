@@ -9,11 +9,10 @@ from kvstore.api.rest.openapi_documents import REFERENCE, administrative_schemas
 from kvstore.api.rest.run_documents import ForkRun, PutSchedule, SignalRun, StartRun
 from kvstore.api.rest.txn_document import NUMBERS, OPERATORS
 from kvstore.base.errors import REASONS, Code, Retry
-from kvstore.base.limits import LONG_KEY_BYTES_MAX, TTL_MS_MAX, TXN_OPERATIONS_MAX, Limits
+from kvstore.base.limits import FACTOR_PREFIX, LONG_KEY_BYTES_MAX, TTL_MS_MAX, TXN_OPERATIONS_MAX, Limits
 from kvstore.base.policy_document import CredentialUpdate, NewCredential, PolicyDocument, Rotation
 from kvstore.base.site import Opening, SiteChange
 from kvstore.meta.archives import ArchiveReport, RestoredFrom
-from kvstore.meta.desired_state import FACTOR_PREFIX
 from kvstore.meta.settings import Thresholds
 from kvstore.runs.views import RunDetail, RunPage, ScheduleDetail, SchedulePage, StreamEnd, StreamPage
 

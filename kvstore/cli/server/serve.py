@@ -232,7 +232,7 @@ async def _serve(
     node.metrics.add_gauge("kvstore_output_dropped_lines", lambda: {"": dropped_lines()})
     memory = node.host.environment.memory
     memory.anonymous_bytes = anonymous_bytes
-    end_collector = Collector(node.metrics).begin()
+    end_collector = Collector(node.metrics.gc_seconds.observe).begin()
     guard.limit(SERVING_CPU_SECONDS)
     log.info("serving", extra={"address": node.address})
     async with asyncio.TaskGroup() as tasks:
