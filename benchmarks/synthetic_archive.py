@@ -4,11 +4,9 @@
 
 Names and manifests are generated when they are asked for. Pieces have no contents, so a restore ends at the first.
 
-Invariant: this file imports only what release 0.4.0 has too, and nothing of the benchmarks, so it runs on either.
 Invariant: the manifests are valid and linked. The time that the store itself takes is not counted.
 """
 
-import inspect
 import io
 import os
 import re
@@ -248,9 +246,8 @@ class SyntheticStore:
 
 def _prune_as_follower(shape: Shape, store: Any) -> None:
     """Any call but its first, and when no chain has expired since the last."""
-    keeps_state = "swept" in inspect.signature(retention.prune).parameters
-    state: Any = {"swept": dict.fromkeys(store.series, shape.numbers[-1] - CUTS_PER_PRUNE)} if keeps_state else {}
-    if problems := retention.prune(Archive(store), shape.time_ms(shape.bases[1] - 1), **state).problems:
+    swept = dict.fromkeys(store.series, shape.numbers[-1] - CUTS_PER_PRUNE)
+    if problems := retention.prune(Archive(store), shape.time_ms(shape.bases[1] - 1), swept=swept).problems:
         raise RuntimeError(problems[0])
 
 

@@ -79,7 +79,7 @@ SUBJECTS = {
     "elections": Subject(elections.measure, 180, "under overload and with distant nodes, beside release 0.4.0"),
     "backup": Subject(changes.backup, 40, "backup, verification and restore"),
     "archive": Subject(archive.measure, 420, "a follower, increments and a restore to a cut"),
-    "large-archive": Subject(large_archive.measure, 240, "a million pieces, beside release 0.4.0"),
+    "large-archive": Subject(large_archive.measure, 240, "an archive of a million pieces"),
     "standby": Subject(standby.measure, 300, "lag, a promotion and a planned switch, at 100 MB and 2 GB"),
     "snapshots": Subject(snapshots.measure, 170, "saving and importing 1 GB in etcd's format", uses_etcd=True),
     "transfers": Subject(

@@ -1,4 +1,4 @@
-"""What pruning, listing and the start of a restore cost in an archive of a million pieces, beside release 0.4.0.
+"""What pruning, listing and the start of a restore cost in an archive of a million pieces.
 
 Invariant: a figure counts only if the task deleted, listed or began to read what the archive's shape implies.
 """
@@ -6,7 +6,6 @@ Invariant: a figure counts only if the task deleted, listed or began to read wha
 import asyncio
 import sys
 import time
-from pathlib import Path
 
 import msgspec
 
@@ -14,7 +13,6 @@ from benchmarks import clusters, synthetic_archive
 from benchmarks.processes import output_of
 from benchmarks.report import Table, number
 from benchmarks.run import ROOT, Run
-from benchmarks.subjects.integrity import RELEASE, RELEASE_COMMIT
 from benchmarks.synthetic_archive import Cost, Shape, write_checksums
 from kvstore.archive.cuts import PIECE
 from kvstore.archive.setup import Options
@@ -30,25 +28,23 @@ TASKS = {
 
 
 async def measure(run: Run) -> list[Table]:
-    checkouts = ROOT, await clusters.checkout(run, RELEASE_COMMIT)
     width, cuts, tables = run.size(WIDTH, 3), run.size(20_000, 200), []
     for label, keyspaces, shards in (f"{width} shards", 1, width), (f"{width} keyspaces", width, 1):
         chain = min(Options().increments_max, REBASE_PIECES // shards, cuts // 5)
         shape = Shape(keyspaces, shards, cuts, chain, time.time_ns() // 1_000_000, str(run.new_folder() / "checksums"))
         await asyncio.to_thread(write_checksums, shape)
-        table = Table([f"{label}: kvstore / {RELEASE}", "CPU, s", "Peak memory, MiB", "Requests", "Listed names"])
+        table = Table([label, "CPU, s", "Peak memory, MiB", "Requests", "Listed names"])
         for task, title in TASKS.items():
-            costs = await asyncio.gather(*(cost_of(task, shape, checkout) for checkout in checkouts))
-            figures = "cpu_seconds", "peak_mib", "requests", "names"
-            table.add(title, *(" / ".join(number(getattr(cost, figure)) for cost in costs) for figure in figures))
+            cost = await cost_of(task, shape)
+            table.add(title, *map(number, (cost.cpu_seconds, cost.peak_mib, cost.requests, cost.names)))
         tables.append(table)
     return tables
 
 
-async def cost_of(task: str, shape: Shape, checkout: Path) -> Cost:
-    """In a new process with that checkout's code. Raises RuntimeError if the result is wrong."""
+async def cost_of(task: str, shape: Shape) -> Cost:
+    """In a new process. Raises RuntimeError if the result is wrong."""
     command = sys.executable, synthetic_archive.__file__, msgspec.json.encode(shape).decode(), task
-    cost = msgspec.json.decode(await output_of(*command, variables=clusters.importing(checkout)), type=Cost)
+    cost = msgspec.json.decode(await output_of(*command, variables=clusters.importing(ROOT)), type=Cost)
     # The oldest chain has a manifest and pieces for each cut and for its base, and a marker.
     expired = shape.keyspaces * ((shape.chain + 1) * (shape.shards + 1) + 1)
     is_right = cost.deleted == (expired if task == "archive prune" else 0)
@@ -58,5 +54,5 @@ async def cost_of(task: str, shape: Shape, checkout: Path) -> Cost:
     elif task == "restore":
         is_right &= (piece := PIECE.fullmatch(cost.output)) is not None and int(piece["number"]) >= shape.bases[-1]
     if not is_right:
-        raise RuntimeError(f"{task} of {checkout} deleted {cost.deleted:,} files, and printed {cost.output[:500]!r}")
+        raise RuntimeError(f"{task} deleted {cost.deleted:,} files, and printed {cost.output[:500]!r}")
     return cost
