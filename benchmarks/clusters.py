@@ -17,7 +17,7 @@ from benchmarks.processes import output_of
 from benchmarks.run import ROOT, Run
 from kvstore.cli.transfer.bulk import put_all
 from kvstore.client import Client
-from kvstore.meta.settings import Thresholds
+from kvstore.server.meta.settings import Thresholds
 from kvstore.testing.process_cluster import ProcessCluster
 
 FIXED_SHARDS = {"rebalance": False, "split_load": 1_000_000_000, "split_bytes": 4096 << 20}

@@ -11,7 +11,7 @@ from typing import Self
 
 from benchmarks.grpc_client import Connection, GrpcError, connect
 from benchmarks.load import VALUE, Call, Sample, closed_loop, key_of, scattered_keys
-from kvstore.api.etcd import messages as pb
+from kvstore.server.api.etcd import messages as pb
 from kvstore.system.child_process import tie_to_parent
 from kvstore.testing.ports import free_port
 

@@ -22,11 +22,11 @@ from typing import Any, NoReturn
 
 import msgspec
 
-from kvstore.archive import cuts, retention
-from kvstore.archive.catalog import Archive
-from kvstore.archive.cuts import CLUSTER, ClusterManifest, Cut, KeyspaceInfo
-from kvstore.backup.frames import PieceHeader
-from kvstore.backup.piece import PieceInfo
+from kvstore.backup_format.frames import PieceHeader
+from kvstore.backup_format.piece import PieceInfo
+from kvstore.backups.archive import cuts, retention
+from kvstore.backups.archive.catalog import Archive
+from kvstore.backups.archive.cuts import CLUSTER, ClusterManifest, Cut, KeyspaceInfo
 from kvstore.base.position import Position
 from kvstore.base.shards import keyspace_range
 from kvstore.cli.backups import storage_options

@@ -94,4 +94,4 @@ def short_collections() -> Generator[None]:
 def no_drain_timeout(monkeypatch: pytest.MonkeyPatch) -> None:
     """A stopping node never gives up on a request, so a drain that waits for the wrong thing hangs the test."""
     for name in ("http.server.DRAIN_SECONDS", "stream.socket.CLOSE_SECONDS"):
-        monkeypatch.setattr(f"kvstore.api.{name}", 3_600.0)
+        monkeypatch.setattr(f"kvstore.server.api.{name}", 3_600.0)

@@ -1,4 +1,4 @@
-"""The import rule of docs/internals/architecture.md: a module imports only its own package or an earlier layer.
+"""Which package may import which. docs/internals/architecture.md draws the result.
 
 Imports, including those inside functions, are read from the source with ast.
 """
@@ -13,52 +13,44 @@ from pathlib import Path
 import pytest
 
 ROOT = Path(__file__).parent.parent
-LAYERS = (
-    "raft",
-    "kvstore.base",
-    "kvstore.system",
-    "kvstore.operations",
-    "kvstore.wire",
-    "kvstore.runs",
-    "kvstore.storage",
-    "kvstore.backup",
-    "kvstore.etcd_snapshot",
-    "kvstore.archive",
-    "kvstore.transport",
-    "kvstore.gossip",
-    "kvstore.state",
-    "kvstore.replica",
-    "kvstore.host",
-    "kvstore.meta",
-    "kvstore.placement",
-    "kvstore.recovery",
-    "kvstore.router",
-    "kvstore.admin",
-    "kvstore.service",
-    "kvstore.api",
-    "kvstore.node",
-    "kvstore.supervisor",
-    "kvstore.client",
-    "kvstore.recipes",
-    "kvstore.workflows",
-    "kvstore.remote",
-    "kvstore.restore",
-    "kvstore.rewind",
-    "kvstore.standby",
-    "kvstore.testing",
-    "kvstore.pytest_plugin",
-    "kvstore.cli",
-)
-SHARED = ("kvstore.base", "kvstore.operations", "kvstore.wire")
-ONLY_BASE = ("kvstore.client",)
-"""The client must work without the server's components: it depends only on the wire protocol."""
+SHARED = ("base", "system", "operations", "wire", "runs", "storage", "backup_format")
+MAY_IMPORT = {
+    # Shared formats
+    "base": (),
+    "system": (),
+    "operations": ("base",),
+    "wire": ("base", "operations"),
+    "runs": ("base", "operations"),
+    "storage": ("base", "system", "operations", "raft"),
+    "backup_format": ("base", "system", "operations", "storage"),
+    # A node
+    "server": (*SHARED, "raft"),
+    "node": (*SHARED, "server"),
+    # Client libraries
+    "client": ("base", "operations", "wire"),
+    "recipes": ("system", "client"),
+    "workflows": ("runs", "client", "recipes"),
+    # Backup programs
+    "remote": ("base", "system", "client"),
+    "backups": (*SHARED, "client", "remote"),
+    # Programs that use all four parts
+    "testing": (*SHARED, "server", "node", "client"),
+    "cli": (*SHARED, "server", "node", "client", "recipes", "workflows", "remote", "backups"),
+}
+"""For each package of kvstore/. The libraries and backups never import server, which never imports client."""
+ORDER = {
+    "server": "metrics resources config transport gossip state replica multiraft meta quotas placement recovery router "
+    "admin service api",
+    "backups": "backup archive cluster restore rewind standby",
+}
+"""Within these two packages, a part imports only earlier ones."""
 PURE_STDLIB = frozenset({"bisect", "collections", "dataclasses", "enum", "itertools", "random", "struct", "typing"})
 """What raft/ may import: no clock, no I/O, no threads, no codec."""
 PURE_VALUES = {"msgspec": {"Struct"}}
 """Third-party names that raft/ may import: the base class of its value types (raft/types), which is not a codec."""
 
 GOSSIP_IO = {"driver.py", "endpoint.py", "push_pull.py", "resolver.py"}
-"""The only files in kvstore/gossip that use a loop or a socket. The rest take time and randomness as arguments."""
+"""The only files of gossip that use a loop or a socket. The rest take time and randomness as arguments."""
 PURE_GOSSIP = PURE_STDLIB | {"cryptography", "hashlib", "heapq", "hmac", "math", "msgspec", "re"}
 
 
@@ -88,25 +80,66 @@ def _imports(path: Path) -> set[str]:
     return names
 
 
-def _layer(module: str) -> int | None:
-    for number, layer in enumerate(LAYERS):
-        if module == layer or module.startswith(layer + "."):
-            return number
-    return None
+@functools.cache
+def _graph() -> dict[str, set[str]]:
+    """What each module imports. In `from package import name`, that is the submodule if there is one."""
+    paths = [*_modules(), *ROOT.glob("jepsen/**/*.py"), *ROOT.glob("benchmarks/**/*.py")]
+    graph = {_name(path): set() for path in paths}
+    for path in paths:
+        for node in _statements(path):
+            if isinstance(node, ast.Import):
+                graph[_name(path)] |= {alias.name for alias in node.names}
+            else:
+                submodules = [f"{node.module}.{alias.name}" for alias in node.names]
+                graph[_name(path)] |= {one if one in graph else node.module for one in submodules}
+    return graph
 
 
-def test_imports_go_to_earlier_layers() -> None:
-    for path in _modules():
-        own = _layer(_name(path))
-        if own is None:
-            assert _name(path) == "kvstore", f"{path} is in no layer: add it to LAYERS"
-            continue
-        for module in _imports(path):
-            layer = _layer(module)
-            if layer is not None:
-                assert layer <= own, f"{_name(path)} imports {module}, which is a later layer"
-                if LAYERS[own] in ONLY_BASE:
-                    assert LAYERS[layer] in (*ONLY_BASE, *SHARED), f"{_name(path)} imports {module}"
+def _parts(package: str) -> dict[str, str]:
+    """For each module in the package, the name of the package's own file or folder that holds it."""
+    inside = [name for name in _graph() if name.startswith(f"{package}.")]
+    return {name: name.removeprefix(f"{package}.").partition(".")[0] for name in inside}
+
+
+def _crossings(parts: dict[str, str]) -> list[tuple[str, str]]:
+    """The imports from one part into another."""
+    return [(one, other) for one in parts for other in _graph()[one] if parts.get(other, parts[one]) != parts[one]]
+
+
+def test_a_package_imports_only_what_it_may() -> None:
+    parts = _parts("kvstore") | {name: "raft" for name in _graph() if name.partition(".")[0] == "raft"}
+    parts["kvstore.pytest_plugin"] = "testing"
+    assert set(parts.values()) == {*MAY_IMPORT, "raft"}
+    assert [pair for pair in _crossings(parts) if parts[pair[1]] not in MAY_IMPORT.get(parts[pair[0]], ())] == []
+
+
+@pytest.mark.parametrize("package", ORDER)
+def test_a_part_imports_only_earlier_ones(package: str) -> None:
+    parts, order = _parts(f"kvstore.{package}"), ORDER[package].split()
+    assert set(parts.values()) == set(order)
+    assert [pair for pair in _crossings(parts) if order.index(parts[pair[0]]) < order.index(parts[pair[1]])] == []
+
+
+def _needed_from_base(*packages: str) -> set[str]:
+    """What these packages import from base, directly or through the shared formats."""
+    parts = _parts("kvstore")
+    reached = {name for name in parts if parts[name] in packages}
+    while more := {other for one in reached for other in _graph()[one] if parts.get(other) in SHARED} - reached:
+        reached |= more
+    return {name for name in reached if parts[name] == "base"}
+
+
+def test_base_holds_only_what_both_a_node_and_its_callers_need() -> None:
+    base = set(_parts("kvstore.base"))
+    assert base - _needed_from_base("server", "node") == set()
+    assert base - _needed_from_base("client", "recipes", "workflows", "remote", "backups", "cli") == set()
+
+
+def test_the_folders_of_tests_mirror_the_packages() -> None:
+    of_the_whole = {"ci", "compose", "crash", "damage", "deploy", "manual", "package", "tls", "upgrade"}
+    folders = {path.parent.relative_to(ROOT / "tests") for path in ROOT.glob("tests/*/**/test_*.py")}
+    folders -= {Path("storage/conformance"), *map(Path, of_the_whole)}
+    assert [one for one in folders if not (ROOT / "kvstore" / one).is_dir() and not (ROOT / one).is_dir()] == []
 
 
 @pytest.mark.parametrize("path", sorted(ROOT.glob("raft/*.py")), ids=_name)
@@ -121,27 +154,27 @@ def test_raft_is_pure(path: Path) -> None:
             assert {one.name for one in node.names} <= PURE_VALUES[node.module], f"{path.name} imports a codec"
 
 
-@pytest.mark.parametrize("path", sorted(ROOT.glob("kvstore/gossip/*.py")), ids=_name)
+@pytest.mark.parametrize("path", sorted(ROOT.glob("kvstore/server/gossip/*.py")), ids=_name)
 def test_gossip_core_is_pure(path: Path) -> None:
     if path.name in GOSSIP_IO:
         return
-    own = {f"kvstore.gossip.{name[:-3]}" for name in GOSSIP_IO}
+    own = {f"kvstore.server.gossip.{name[:-3]}" for name in GOSSIP_IO}
     foreign = {module for module in _imports(path) if module.split(".")[0] not in PURE_GOSSIP | {"kvstore", "raft"}}
     assert not foreign, f"{path.name} imports {foreign}"
     assert not _imports(path) & own, f"{path.name} imports what does I/O"
 
 
 PURE_PLACEMENT = (
-    "kvstore.placement.model",
-    "kvstore.placement.schedulers",
-    "kvstore.placement.execution.controller",
-    "kvstore.meta.settings",
+    "kvstore.server.placement.model",
+    "kvstore.server.placement.schedulers",
+    "kvstore.server.placement.execution.controller",
+    "kvstore.server.meta.settings",
 )
 
 
 def test_scheduling_is_pure() -> None:
-    names = ("disk_space", "errors", "health", "ids", "limits", "shards", "documents")
-    base = {f"kvstore.base.{module}" for module in names}
+    names = ("errors", "health", "ids", "limits", "shards", "documents")
+    base = {f"kvstore.base.{module}" for module in names} | {"kvstore.storage.disk_space"}
     paths = [path for path in _modules() if _name(path).startswith(PURE_PLACEMENT)]
     assert paths
     for path in paths:
@@ -161,11 +194,13 @@ def test_scheduling_is_pure() -> None:
         ("jepsen", "tests"),
         ("benchmarks", "tests"),
         # Only the client's public names, and the retry loop, which knows nothing of the store.
-        ("kvstore/recipes", r"raft|kvstore(?!\.client$|\.recipes|\.base\.retries$)"),
+        ("kvstore/recipes", r"raft|kvstore(?!\.client$|\.recipes|\.system\.retries$)"),
         ("kvstore/workflows", r"raft|kvstore(?!\.client$|\.recipes|\.workflows|\.runs)"),
-        *[(f"kvstore/{name}", "click|rich") for name in ("supervisor", "remote", "restore", "rewind")],
-        ("kvstore/api/http", r"kvstore\.api(?!\.http\b)"),  # it lies below the front ends
-        ("kvstore/api", r"kvstore\.(host|replica|router\.(?!attempts|forward))"),  # front ends go through service/
+        *[(f"kvstore/{name}", "click|rich") for name in ("node", "remote", "backups")],
+        ("kvstore", "jepsen|benchmarks|tests"),
+        ("kvstore/server/api/http", r"kvstore\.server\.api(?!\.http\b)"),  # it lies below the front ends
+        # Front ends go through service/.
+        ("kvstore/server/api", r"kvstore\.server\.(multiraft|replica|router\.(?!attempts|forward))"),
     ],
 )
 def test_forbidden_imports(folder: str, forbidden: str) -> None:
@@ -176,18 +211,8 @@ def test_forbidden_imports(folder: str, forbidden: str) -> None:
 
 def test_no_import_cycles() -> None:
     """Imports inside functions and under TYPE_CHECKING count too."""
-    paths = {
-        _name(path): path for path in (*_modules(), *ROOT.glob("jepsen/**/*.py"), *ROOT.glob("benchmarks/**/*.py"))
-    }
-    graph = {name: set() for name in paths}
-    for name, path in paths.items():
-        for node in _statements(path):
-            if isinstance(node, ast.Import):
-                graph[name] |= {alias.name for alias in node.names}
-            elif isinstance(node, ast.ImportFrom):
-                submodules = [f"{node.module}.{alias.name}" for alias in node.names]
-                graph[name] |= {one if one in paths else node.module for one in submodules}
-    assert set(graphlib.TopologicalSorter(graph).static_order()) >= set(paths)  # raises CycleError with the cycle
+    graph = _graph()
+    assert set(graphlib.TopologicalSorter(graph).static_order()) >= set(graph)  # raises CycleError with the cycle
 
 
 def test_every_third_party_import_is_a_dependency() -> None:
@@ -201,12 +226,12 @@ def test_every_third_party_import_is_a_dependency() -> None:
     imported = set()
     for path in _modules():
         packages = {module.split(".")[0] for module in _imports(path)}
-        assert "ngh2" not in packages or _name(path) == "kvstore.api.etcd.transport.http2"
-        if _name(path) == "kvstore.backup.s3":
+        assert "ngh2" not in packages or _name(path) == "kvstore.server.api.etcd.transport.http2"
+        if _name(path) == "kvstore.backups.backup.s3":
             packages -= {"boto3", "botocore"}  # the s3 extra
         if _name(path) == "kvstore.workflows.tracing":
             packages -= {"opentelemetry"}  # the otel extra
-        imported |= packages - etcd_extra if _name(path).startswith("kvstore.api.etcd") else packages
+        imported |= packages - etcd_extra if _name(path).startswith("kvstore.server.api.etcd") else packages
     foreign = imported - set(sys.stdlib_module_names) - {"raft", "kvstore"} - optional
     assert foreign <= named, foreign - named
     assert named <= foreign, f"named in pyproject.toml and never imported: {named - foreign}"

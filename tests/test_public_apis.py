@@ -67,7 +67,7 @@ def test_no_private_names_are_used() -> None:
         if re.search(rf"(import|from) ({'|'.join(LIBRARIES)})", source):
             name = ".".join(path.relative_to(ROOT).with_suffix("").parts).removesuffix(".__init__")
             found[name] = violations(source, vars(importlib.import_module(name)))
-    assert "kvstore.api.http.server" in found
+    assert "kvstore.server.api.http.server" in found
     assert {name: names for name, names in found.items() if names} == CHECKED
 
 

@@ -14,9 +14,7 @@ ROOT = Path(__file__).parent.parent
 FUNCTION_LINES_MAX = 70
 SOURCES = sorted([*ROOT.glob("raft/**/*.py"), *ROOT.glob("kvstore/**/*.py"), *ROOT.glob("jepsen/**/*.py")])
 EMPTY_NAMES = {"utils", "util", "helpers", "common", "misc", "manager"}
-TWINS = {"kvstore.storage.memory", "kvstore.transport.memory"}
-"""In-memory stand-ins for LMDB and WebSockets in simulations. Conformance suites hold them to the same protocols."""
-ENTRY_POINTS = {"kvstore.testing.checked_load", "kvstore.pytest_plugin", "kvstore.cli.__main__", "kvstore.cli.main"}
+ENTRY_POINTS = {"kvstore.pytest_plugin", "kvstore.cli.__main__", "kvstore.cli.main"}
 BANNED = {
     r"\btime\.sleep\(": "a sleep blocks the loop or hides a race",
     r"\b(TODO|FIXME|XXX)\b": "finish it, or write down in the docs what is missing",
@@ -61,8 +59,9 @@ def test_no_access_error_is_taken_for_absence() -> None:
         r"\.(exists|is_dir|is_file|is_symlink|is_mount)\((\)|follow)|\.r?glob\(|\bos\.(walk|access)\("
         r"|\bpath\.(l?exists|isdir|isfile|islink|ismount)\b|from os\.path import"
     )
-    packages = ("storage", "host", "meta", "node", "recovery", "supervisor", "cli/server")
+    packages = ("storage", "server/multiraft", "server/meta", "server/recovery", "node", "cli/server")
     judges = [ROOT / "kvstore" / name for name in packages]
+    assert all(map(Path.is_dir, judges))
     no_data = {"dev_processes.py", "worker_modules.py"}  # temporary folders, and a worker's code
     found = [
         f"{path.relative_to(ROOT)}: {call.group()}"
@@ -81,11 +80,15 @@ def _imports_of(text: str) -> Iterator[str]:
 
 
 def test_no_module_is_dead() -> None:
-    """Every module is imported by another, is registered as a CLI command, is an entry point, or is a package."""
+    """Every module is imported by another, is registered as a CLI command, is an entry point, or is a package.
+
+    A module of the product that only the harness imports belongs in jepsen/.
+    """
     modules = {".".join(path.relative_to(ROOT).with_suffix("").parts): path for path in SOURCES}
     texts = {name: path.read_text() for name, path in modules.items()}
-    used = {found for name, text in texts.items() for found in _imports_of(text) if found != name}
-    used |= ENTRY_POINTS | TWINS
+    uses = [(name, found) for name, text in texts.items() for found in _imports_of(text) if found != name]
+    used = {found for name, found in uses if name.startswith("jepsen") == found.startswith("jepsen")}
+    used |= ENTRY_POINTS
     dead = [
         name
         for name in modules

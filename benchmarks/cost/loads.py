@@ -14,8 +14,8 @@ from typing import NamedTuple
 
 from benchmarks import grpc_client
 from benchmarks.load import VALUE, Call, key_of
-from kvstore.api.etcd import messages as pb
 from kvstore.client import Client
+from kvstore.server.api.etcd import messages as pb
 
 WAVE = 256  # callers of a batched load
 SCANNED_KEYS = 10

@@ -14,7 +14,7 @@ def main() -> None:
     threading.settrace(probe.counter.on_call)  # the storage threads
 
     from kvstore.cli.main import kvstore
-    from kvstore.host.driver import HostDriver
+    from kvstore.server.multiraft.driver import HostDriver
 
     original = HostDriver.__init__
 

@@ -20,15 +20,15 @@ from benchmarks.load import VALUE, Sample, closed_loop, cpu_seconds, millisecond
 from benchmarks.processes import KVCTL, kvctl, output_of
 from benchmarks.report import MISSING, Table, middle, ratio
 from benchmarks.run import Run
-from kvstore.archive.catalog import Archive
-from kvstore.archive.follower import Follower
-from kvstore.archive.setup import Options, Setup
-from kvstore.backup.store import DirectoryStore
+from kvstore.backups.archive.catalog import Archive
+from kvstore.backups.archive.follower import Follower
+from kvstore.backups.archive.setup import Options, Setup
+from kvstore.backups.backup.store import DirectoryStore
+from kvstore.backups.cluster.rest_cluster import RestCluster
 from kvstore.base.clock import SystemClock
 from kvstore.cli.transfer.bulk import put_all
 from kvstore.client import Client
 from kvstore.remote.rest import Rest
-from kvstore.remote.rest_cluster import RestCluster
 from kvstore.system.child_process import tie_to_parent
 from kvstore.system.threads import in_daemon_thread
 from kvstore.testing.process_cluster import ProcessCluster

@@ -15,8 +15,8 @@ from benchmarks.report import BESIDE_ETCD, Table, middle, ratio
 from benchmarks.run import ROOT, Run
 from benchmarks.subjects.bystanders import LONE_KEY, beside
 from kvstore import __version__
-from kvstore.api.etcd import messages as pb
 from kvstore.client import Client, Put
+from kvstore.server.api.etcd import messages as pb
 from kvstore.testing.process_cluster import ProcessCluster
 
 CALLERS, BATCH_PUTS, TXN_PUTS = 16, 1_000, 128

@@ -17,8 +17,8 @@ from benchmarks.load import VALUE, Call, key_of, milliseconds, native_call, perc
 from benchmarks.processes import SecondProcess, kvctl
 from benchmarks.report import MISSING, Table, middle
 from benchmarks.run import Run
-from kvstore.api.etcd import messages as pb
 from kvstore.client import Client
+from kvstore.server.api.etcd import messages as pb
 from kvstore.testing.process_cluster import ProcessCluster
 
 LONE_KEY = b"lone"

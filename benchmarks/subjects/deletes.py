@@ -16,8 +16,8 @@ from benchmarks.processes import SecondProcess, memory_mib
 from benchmarks.report import MISSING, Table
 from benchmarks.run import Run
 from benchmarks.subjects.bystanders import LONE_KEY, PAUSE_SECONDS
-from kvstore.api.etcd import messages as pb
 from kvstore.base.limits import KIB
+from kvstore.server.api.etcd import messages as pb
 
 SAMPLE_SECONDS = 0.1
 

@@ -13,7 +13,7 @@ from benchmarks.grpc_client import GrpcError, connect
 from benchmarks.load import Sample, key_of
 from benchmarks.report import BESIDE_ETCD, Table
 from benchmarks.run import Run
-from kvstore.api.etcd import messages as pb
+from kvstore.server.api.etcd import messages as pb
 from kvstore.testing.process_cluster import ProcessCluster
 
 KEY, VALUE = b"object", random.Random(2).randbytes(2_500)

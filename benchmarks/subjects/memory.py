@@ -23,10 +23,10 @@ from benchmarks.report import Table
 from benchmarks.run import Run
 from benchmarks.subjects.overload import FACTOR, LEASE_SECONDS, LEASES, hold_leases, mixed_frames
 from kvstore import operations as ops
-from kvstore.api.etcd import messages as pb
 from kvstore.base.ids import DEFAULT_KEYSPACE
 from kvstore.base.limits import MIB, STREAM_PROTOCOL
 from kvstore.client import Client
+from kvstore.server.api.etcd import messages as pb
 from kvstore.testing.process_cluster import ProcessCluster
 from kvstore.wire.stream import Gets, Hello, Request, Watch, encode
 

@@ -22,7 +22,7 @@ from benchmarks.processes import SecondProcess, kvctl, memory_mib, output_of
 from benchmarks.report import MISSING, Table
 from benchmarks.run import Run
 from benchmarks.subjects.bystanders import LONE_KEY, PAUSE_SECONDS
-from kvstore.api.etcd import messages as pb
+from kvstore.server.api.etcd import messages as pb
 
 VALUE_BYTES = 4_000  # about a Kubernetes pod
 TXN_PUTS, FILLERS = 128, 4

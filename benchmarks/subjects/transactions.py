@@ -13,9 +13,9 @@ from benchmarks.grpc_client import Connection
 from benchmarks.load import VALUE, closed_loop, milliseconds
 from benchmarks.report import BESIDE_ETCD, Table, middle
 from benchmarks.run import Run
-from kvstore.api.etcd import messages as pb
 from kvstore.client import Client, Compare, Lease, Put, Transaction
 from kvstore.recipes import Lock
+from kvstore.server.api.etcd import messages as pb
 from kvstore.testing.process_cluster import ProcessCluster
 
 ACCOUNTS = [f"{side}/account/{number}" for side in "az" for number in range(5)]

@@ -25,7 +25,7 @@ from benchmarks.report import Table
 from benchmarks.run import ROOT, Run
 from benchmarks.subjects import snapshots
 from kvstore import __version__
-from kvstore.api.etcd import messages as pb
+from kvstore.server.api.etcd import messages as pb
 from kvstore.testing.process_cluster import ProcessCluster
 
 SIZES = {100: 400_000, 1_000: 100_000}  # keys, by the bytes of a value

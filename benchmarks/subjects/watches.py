@@ -16,9 +16,9 @@ from benchmarks.load import VALUE, key_of, percentile
 from benchmarks.processes import memory_mib
 from benchmarks.report import BESIDE_ETCD, Table
 from benchmarks.run import Run
-from kvstore.api.etcd import messages as pb
 from kvstore.client import Client
 from kvstore.client.keys import prefix_range
+from kvstore.server.api.etcd import messages as pb
 from kvstore.testing.process_cluster import ProcessCluster
 
 CONNECTIONS = 10

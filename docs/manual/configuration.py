@@ -8,11 +8,11 @@ from pathlib import Path
 import msgspec
 
 from kvstore.base import limits
-from kvstore.base.config import NodeConfig
 from kvstore.base.errors import CODES
 from kvstore.cli.server.settings import LOG_FORMATS, LOG_LEVELS, SETTINGS, Setting
-from kvstore.meta import settings as thresholds
-from kvstore.meta.settings import DEFAULTS, Thresholds
+from kvstore.server.config.node import NodeConfig
+from kvstore.server.meta import settings as thresholds
+from kvstore.server.meta.settings import DEFAULTS, Thresholds
 
 HEAD = """# Configuration reference
 

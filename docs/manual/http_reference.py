@@ -3,8 +3,8 @@
 from collections.abc import Iterator
 from typing import Any
 
-from kvstore.api.openapi import openapi_document
 from kvstore.base.limits import Limits
+from kvstore.server.api.openapi import openapi_document
 
 Json = dict[str, Any]
 HEAD = """# HTTP reference

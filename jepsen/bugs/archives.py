@@ -32,9 +32,9 @@ BUGS = (
         says="A cut notes each shard's revision without locking, so it can hold half of a transaction.",
         seen="classic (a backup of each shard at its own moment)",
         patches=(
-            Edit("kvstore.state.recorder:Recorder.change_pin", "UNSETTLED", "self._executor.revision"),
+            Edit("kvstore.server.state.recorder:Recorder.change_pin", "UNSETTLED", "self._executor.revision"),
             Edit(
-                "kvstore.service.shard_range:ShardRange.take",
+                "kvstore.server.service.shard_range:ShardRange.take",
                 "await self.lock_together(deadline)",
                 "Position(sorted(pinned.items()), self._end)",
             ),
@@ -47,7 +47,7 @@ BUGS = (
         seen="classic",
         patches=(
             Edit(
-                "kvstore.host.increment_source:IncrementSource._add",
+                "kvstore.server.multiraft.backup.increment_source:IncrementSource._add",
                 "if record is None or record.mod_revision:",
                 "if record is None:\n                continue\n            if record.mod_revision:",
             ),
@@ -60,7 +60,7 @@ BUGS = (
         seen="classic (a backup that replays change events)",
         patches=(
             Edit(
-                "kvstore.state.apply:Executor._set_ttl",
+                "kvstore.server.state.apply:Executor._set_ttl",
                 "if log is None or not (",
                 "if log is None or not operation.ttl_ms or not (",
             ),
@@ -72,8 +72,8 @@ BUGS = (
         says="The follower of an unrelated cluster continues an archive, and so hides its cuts.",
         seen="kvstore 0.4.0",
         patches=(
-            Edit("kvstore.archive.ownership:is_related", "return not", "return True or not"),
-            Edit("kvstore.archive.ownership:_doubt", "not descent.is_promoted and", "False and"),
+            Edit("kvstore.backups.archive.ownership:is_related", "return not", "return True or not"),
+            Edit("kvstore.backups.archive.ownership:_doubt", "not descent.is_promoted and", "False and"),
         ),
         world=_with_only("intrude"),
     ),
@@ -83,7 +83,9 @@ BUGS = (
         seen="kvstore 0.4.0",
         patches=(
             Edit(
-                "kvstore.archive.follower:Follower._run", "tasks.spawn(loops.keep_checking(LIST_INTERVALS, None))", ""
+                "kvstore.backups.archive.follower:Follower._run",
+                "tasks.spawn(loops.keep_checking(LIST_INTERVALS, None))",
+                "",
             ),
         ),
         world=_with_only("damage"),
@@ -93,7 +95,9 @@ BUGS = (
         says="The listing checks only each chain's base, and calls the cuts after a lost increment restorable.",
         seen="classic",
         patches=(
-            Edit("kvstore.archive.view:ArchiveView.check", "on_read is None and span.last not in numbers", "True"),
+            Edit(
+                "kvstore.backups.archive.view:ArchiveView.check", "on_read is None and span.last not in numbers", "True"
+            ),
         ),
         world=_with_only("damage"),
     ),

@@ -16,7 +16,7 @@ BUGS = (
         seen="kvstore 0.3.0",
         patches=(
             Edit(
-                "kvstore.service.tenants:Tenants._limit_rate",
+                "kvstore.server.service.tenants:Tenants._limit_rate",
                 'self._charge_beside(self._renewals, keyspace, count, allowance, "renewals")',
                 "self._charge(keyspace, max(count, limit), limit, meter)",  # as bulk work
             ),
@@ -27,7 +27,9 @@ BUGS = (
         name="large-revision-compacts",
         says="A revision of over 12 MiB drops its shard's history, which ends watches and snapshots of other keys.",
         seen="kvstore 0.3.0",
-        patches=(Edit("kvstore.state.change_log:ChangeLog._several_blocks", "elif self.divides:", "elif False:"),),
+        patches=(
+            Edit("kvstore.server.state.change_log:ChangeLog._several_blocks", "elif self.divides:", "elif False:"),
+        ),
         world=_beside("purge"),
     ),
 )

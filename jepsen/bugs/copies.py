@@ -9,7 +9,7 @@ _SMALL = {"nodes": 3, "shards": 1, "loss": 0.0, "clients": 3, "rate": 15.0, "fau
 _DISTANT = {**_SMALL, "latency_seconds": (0.01, 0.03)}
 """Replicas that cannot agree exchange messages as fast as the network allows, which makes a run slow."""
 _ONLY_ELECTIONS = Constant("jepsen.sim.faults.rollbacks:CHANGES", (Transfer,))
-_REPORT = "kvstore.host.core:HostCore.on_contradicted"
+_REPORT = "kvstore.server.multiraft.core:HostCore.on_contradicted"
 _CONTRADICTED = "replica.report_divergence(evidence)\n    self._contradicted.add(replica.group)"
 _ROLLBACK = Store("register", ("rollback-all",), _DISTANT, (_ONLY_ELECTIONS,))
 
@@ -31,7 +31,9 @@ BUGS = (
                 "await self._look(boots)",
                 "boots and await self._look(boots)",
             ),
-            Edit("kvstore.admin.replacement:ReplacementAdmin._judge", "driver.view.is_lost(node)", "True"),
+            Edit(
+                "kvstore.server.admin.members.replacement:ReplacementAdmin._judge", "driver.view.is_lost(node)", "True"
+            ),
         ),
         world=Store("register", ("clone",), _DISTANT),
     ),
@@ -53,7 +55,7 @@ BUGS = (
         name="forgotten-term-reused",
         says="A restored majority uses its forgotten terms again, so different logs seem to match.",
         seen="kvstore 0.5.0",
-        patches=(Constant("kvstore.host.replica_factory:TERM_SKIP_MAX", 1),),
+        patches=(Constant("kvstore.server.multiraft.replica_factory:TERM_SKIP_MAX", 1),),
         world=_ROLLBACK,
     ),
     Bug(
@@ -80,7 +82,9 @@ BUGS = (
         name="lost-volumes-start-anew",
         says="Nodes that had data form a new, empty cluster when their volumes are gone.",
         seen="kvstore 0.5.0",
-        patches=(Edit("kvstore.meta.first_start:founding_obstacle", "file is None or config.new_cluster", "True"),),
+        patches=(
+            Edit("kvstore.server.meta.first_start:founding_obstacle", "file is None or config.new_cluster", "True"),
+        ),
         world=Rounds(Fault.EMPTY_ALL),
         seeds_max=3,
     ),

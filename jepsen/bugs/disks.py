@@ -63,14 +63,18 @@ BUGS = (
         name="damaged-leader-stays",
         says="A leader whose scrub finds damage keeps its leadership, so its replica is never rebuilt.",
         seen="classic (a repair that waits for an event that nothing causes)",
-        patches=(Edit("kvstore.host.repair:Repairs._advance", "self._hand_over(case, now_ms)", "pass"),),
+        patches=(
+            Edit("kvstore.server.multiraft.damage.repair:Repairs._advance", "self._hand_over(case, now_ms)", "pass"),
+        ),
         world=Store("idempotence", ("bad-page",), {**_ON_DISK, "nodes": 3}, _DATA_PAGES + _ON_A_LEADER + _NO_CHECKS),
     ),
     Bug(
         name="one-record-stops-only-copy",
         says="A write to a damaged record stops a shard that no other replica can rebuild.",
         seen="kvstore 0.5.0",
-        patches=(Edit("kvstore.replica.losses:Losses.require_only_copy", "not self.is_only_copy(state)", "True"),),
+        patches=(
+            Edit("kvstore.server.replica.losses:Losses.require_only_copy", "not self.is_only_copy(state)", "True"),
+        ),
         world=Store("register", ("bad-record",), {**_ON_DISK, "nodes": 3, "fault_seconds": 2.0, "rate": 15.0}),
     ),
 )

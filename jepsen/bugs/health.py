@@ -3,7 +3,7 @@
 from jepsen.bugs.bug import Bug, Store
 from jepsen.bugs.patch import Edit
 
-_CHECK = "kvstore.host.health:HealthMonitor._check"
+_CHECK = "kvstore.server.multiraft.health.monitor:HealthMonitor._check"
 
 
 def _under(fault: str) -> Store:
@@ -24,7 +24,7 @@ BUGS = (
         seen="kvstore 0.4.0",
         patches=(
             Edit(_CHECK, "self._cut_links()", '""'),
-            Edit("kvstore.router.router:ShardRouter._detour", "reaches(route.address)", "True"),
+            Edit("kvstore.server.router.router:ShardRouter._detour", "reaches(route.address)", "True"),
         ),
         world=_under("cut-link"),
     ),

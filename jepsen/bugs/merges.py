@@ -9,7 +9,7 @@ _BUSY = {"clients": 12, "rate": 120.0, "latency_seconds": (0.0075, 0.03)}
 
 _LOST_ANSWERS = (
     Edit(
-        "kvstore.admin.merges:MergeAdmin.take_in",
+        "kvstore.server.admin.merges:MergeAdmin.take_in",
         "await self._node.at_leader(target, call)",
         "request = self._node.at_leader(target, call)\n"
         "    asyncio.ensure_future(request).add_done_callback(lambda task: task.cancelled() or task.exception())\n"
@@ -25,7 +25,7 @@ BUGS = (
         seen="classic (sessions are part of the replicated state)",
         patches=(
             Edit(
-                "kvstore.state.shard:ShardState.apply_commit_merge",
+                "kvstore.server.state.shard:ShardState.apply_commit_merge",
                 "self._sessions.absorb(source._sessions)",
                 "pass",
             ),
@@ -38,30 +38,32 @@ BUGS = (
         seen="classic (TiKV's CommitMerge carries the source's last entries for it)",
         patches=(
             Edit(
-                "kvstore.host.merge_apply:MergeApply.hand_over",
+                "kvstore.server.multiraft.merge_apply:MergeApply.hand_over",
                 "if source.state.applied_index < commit.index:",
                 "if False:",
             ),
             Edit(
-                "kvstore.host.merge_apply:MergeApply.hand_over",
+                "kvstore.server.multiraft.merge_apply:MergeApply.hand_over",
                 "assert source.state.merging is not None,",
                 "assert True,",
             ),
             Edit(
-                "kvstore.state.shard:ShardState.apply_commit_merge",
+                "kvstore.server.state.shard:ShardState.apply_commit_merge",
                 "assert merging is not None,",
                 "assert True,",
             ),
             Edit(
-                "kvstore.state.shard:ShardState.apply_commit_merge",
+                "kvstore.server.state.shard:ShardState.apply_commit_merge",
                 "assert (merging.index, merging.target) == (commit.index, self.group)",
                 "pass",
             ),
             Edit(
-                "kvstore.state.shard:ShardState.apply_commit_merge", "assert source.descriptor == commit.source", "pass"
+                "kvstore.server.state.shard:ShardState.apply_commit_merge",
+                "assert source.descriptor == commit.source",
+                "pass",
             ),
             Edit(
-                "kvstore.placement.execution.shard_merge:ShardMerge.finish",
+                "kvstore.server.placement.execution.shard_merge:ShardMerge.finish",
                 "await self._host.until(lambda: not self._lagging(merging.index))",
                 "pass",
             ),
@@ -73,9 +75,9 @@ BUGS = (
         says="A shard that is frozen for a merge keeps applying writes.",
         seen="classic (two owners of one range)",
         patches=(
-            Edit("kvstore.state.shard:ShardState.apply_entry", "if self.merging is not None:", "if False:"),
+            Edit("kvstore.server.state.shard:ShardState.apply_entry", "if self.merging is not None:", "if False:"),
             Edit(
-                "kvstore.replica.replica:Replica.propose",
+                "kvstore.server.replica.replica:Replica.propose",
                 "held = self.holds_requests",
                 "held = False",
             ),
@@ -88,12 +90,12 @@ BUGS = (
         seen="classic (a timeout is not a failure)",
         patches=(
             Edit(
-                "kvstore.placement.execution.shard_merge:ShardMerge._call_off",
+                "kvstore.server.placement.execution.shard_merge:ShardMerge._call_off",
                 "if await self._neighbour.bar(merging, source):",
                 "if False:",
             ),
             Edit(
-                "kvstore.placement.execution.shard_merge:ShardMerge.finish",
+                "kvstore.server.placement.execution.shard_merge:ShardMerge.finish",
                 "if self._is_taken_in(source):\n            return True  # the answer",
                 "if False:\n            return True  # the answer",
             ),
@@ -105,9 +107,11 @@ BUGS = (
         says="After a restart, a node has both the merged shard and its source.",
         seen="classic (related records not written atomically)",
         patches=(
-            Edit("kvstore.host.merge_apply:MergeApply.to_drop", "return tuple(self._unflushed)", "return ()"),
             Edit(
-                "kvstore.host.merge_apply:MergeApply._take_out",
+                "kvstore.server.multiraft.merge_apply:MergeApply.to_drop", "return tuple(self._unflushed)", "return ()"
+            ),
+            Edit(
+                "kvstore.server.multiraft.merge_apply:MergeApply._take_out",
                 "self.environment.log_store.submit([LogWrite(group=group, identity=identity)], nobody_waits)",
                 "pass",
             ),

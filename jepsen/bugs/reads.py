@@ -16,11 +16,11 @@ BUGS = (
         seen="etcd 0.4 and Consul (Jepsen 2014)",
         patches=(
             Edit(
-                "kvstore.replica.read_queue:Reads._begin",
+                "kvstore.server.replica.read_queue:Reads._begin",
                 "self.rounds[context] = round_",
                 "self.confirmed.append(round_)",
             ),
-            Edit("kvstore.host.reads.gets:GetQueue._begin", "self._voters.quorum(replica)", "{}"),
+            Edit("kvstore.server.multiraft.reads.gets:GetQueue._begin", "self._voters.quorum(replica)", "{}"),
         ),
         world=Store("register", ("partition-leader",), {**_BY_ROUNDS, **_IGNORANT, "nodes": 5, "faults_at_once": 1}),
     ),
@@ -28,7 +28,7 @@ BUGS = (
         name="unconfirmed-get-is-missing",
         says="A node reports a key as missing, instead of handing it back, when it cannot confirm that it leads.",
         seen="classic (an error taken for an empty result)",
-        patches=(Edit("kvstore.host.reads.gets:GetQueue._read", "else HANDED_BACK", "else None"),),
+        patches=(Edit("kvstore.server.multiraft.reads.gets:GetQueue._read", "else HANDED_BACK", "else None"),),
         world=Store("register", ("transfer", "partition-leader"), {**_BY_ROUNDS, "skew_ms": 0}),
     ),
     Bug(
@@ -37,7 +37,7 @@ BUGS = (
         seen="VoltDB 6.3 (Jepsen 2016): reads from the state of any replica",
         patches=(
             Edit(
-                "kvstore.replica.read_path:add_read",
+                "kvstore.server.replica.read_path:add_read",
                 "if not (replica.is_leader and state is not None) and",
                 "if replica.state is not None and not replica.failed and not replica.is_leader:\n"
                 "            _serve(replica, request)\n"
@@ -101,7 +101,7 @@ BUGS = (
         seen="Redlock (Kleppmann 2016)",
         patches=(
             Edit(
-                "kvstore.replica.read_path:_answer_by_lease",
+                "kvstore.server.replica.read_path:_answer_by_lease",
                 "clock = environment.clock",
                 "real = environment.clock\n"
                 "    ahead = replica.__dict__.setdefault('wall_ahead_ms', real.wall_ms() - real.boot_ms())\n"

@@ -11,21 +11,23 @@ BUGS = (
         name="etcd-watch-starts-now",
         says="An etcd watch that resumes at a past revision skips the events up to the current one.",
         seen="classic",
-        patches=(Edit("kvstore.api.etcd.watch_sink:EtcdWatch.begin", "min(self.first - 1, revision)", "revision"),),
+        patches=(
+            Edit("kvstore.server.api.etcd.watch_sink:EtcdWatch.begin", "min(self.first - 1, revision)", "revision"),
+        ),
         world=Store("etcd", (), _BRIEF),
     ),
     Bug(
         name="etcd-range-from-a-replica",
         says="An etcd read is serializable, so an isolated node answers it from its own replica.",
         seen="etcd 0.4 (Jepsen 2014)",
-        patches=(Edit("kvstore.api.etcd.batcher:Batcher.get", "_LINEARIZABLE", "_SERIALIZABLE"),),
+        patches=(Edit("kvstore.server.api.etcd.batcher:Batcher.get", "_LINEARIZABLE", "_SERIALIZABLE"),),
         world=Store("etcd", ("partition-one", "partition-leader"), {"nodes": 3}),
     ),
     Bug(
         name="etcd-half-deleted-range",
         says="A read does not wait for a delete that takes several entries, and misses some keys at the old revision.",
         seen="classic",
-        patches=(Edit("kvstore.state.large_delete:holds_read", "ReadChanges | ReadPin", "object"),),
+        patches=(Edit("kvstore.server.state.large_delete:holds_read", "ReadChanges | ReadPin", "object"),),
         world=Store("etcd", ("slow",), {**_BRIEF, "small_buffers": True}),
     ),
     Bug(
@@ -34,7 +36,7 @@ BUGS = (
         seen="classic",
         patches=(
             Edit(
-                "kvstore.service.watch.catch_up:CatchUp._step",
+                "kvstore.server.service.watch.catch_up:CatchUp._step",
                 "if isinstance(watcher.request, RevisionWatch):",
                 "if False:",
             ),
@@ -47,7 +49,7 @@ BUGS = (
         seen="classic",
         patches=(
             Edit(
-                "kvstore.state.nested:execute_put_all",
+                "kvstore.server.state.nested:execute_put_all",
                 "return executor.put_together(keys, puts.values, known)",
                 "executor.put_together(keys[:1], puts.values[:1], known)\n"
                 "    return executor.put_together(keys[1:], puts.values[1:], known)",
@@ -74,7 +76,7 @@ BUGS = (
         seen="classic",
         patches=(
             Edit(
-                "kvstore.api.rest.fast_path:DataPath.begin",
+                "kvstore.server.api.rest.fast_path:DataPath.begin",
                 "session = session_of(message, keyspace, self._service.time_corrections)",
                 "pass",
             ),

@@ -28,7 +28,7 @@ BUGS = (
         seen="jetcd 0.8.2 (Jepsen 2024)",
         patches=(
             Edit(
-                "kvstore.state.sessions:Sessions.enter",
+                "kvstore.server.state.sessions:Sessions.enter",
                 "session = self.table.get(session_id)",
                 'session_id += b"%d" % len(self.table)\n    session = self.table.get(session_id)',
             ),
@@ -85,7 +85,7 @@ BUGS = (
         seen="classic",
         patches=(
             Edit(
-                "kvstore.state.shard:ShardState.apply_split",
+                "kvstore.server.state.shard:ShardState.apply_split",
                 "child._sessions = self._sessions.fork()",
                 "pass",
             ),

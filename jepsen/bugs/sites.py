@@ -13,7 +13,7 @@ BUGS = (
         seen="classic (a planned switchover that does not wait for the replica)",
         patches=(
             Edit(
-                "kvstore.standby.demotion:demote",
+                "kvstore.backups.standby.demotion:demote",
                 "await _fence(link)\n"
                 "        heads = await guest.release(partial(_confirm_fence, ledger, ledger.epoch))",
                 "heads = await guest.release(ledger.read)\n        await __import__('asyncio').sleep(1)\n"
@@ -27,7 +27,9 @@ BUGS = (
         name="standby-loses-deletes",
         says="A standby applies an increment's writes but not its deletes, so it equals no cut.",
         seen="etcd's make-mirror (issue 16431)",
-        patches=(Edit("kvstore.state.mirror:_mirror_keys", "(old := executor.store.get(key)) is not None", "False"),),
+        patches=(
+            Edit("kvstore.server.state.mirror:_mirror_keys", "(old := executor.store.get(key)) is not None", "False"),
+        ),
         world=TwoSites((Round("failover", (("write", "active"), ("settle", "standby"))),)),
         seeds_max=3,
     ),
@@ -35,7 +37,9 @@ BUGS = (
         name="promotion-keeps-revisions",
         says="A promoted standby continues from its last cut's revision, and issues the lost site's tokens again.",
         seen="classic (a fencing token from an asynchronous replica)",
-        patches=(Edit("kvstore.standby.promotion:Promotion._seal", "(floor, self._timers", "(0, self._timers"),),
+        patches=(
+            Edit("kvstore.backups.standby.promotion:Promotion._seal", "(floor, self._timers", "(0, self._timers"),
+        ),
         world=TwoSites((Round("failover", (("stop-follower", "active"), ("write", "active"))),)),
         seeds_max=3,
     ),
@@ -44,8 +48,10 @@ BUGS = (
         says="Until a new period has a base, a standby loads the oldest period's last cut over its later data.",
         seen="kvstore 0.6.0, after a switch and back",
         patches=(
-            Edit("kvstore.standby.source:Source.series_for", "self._former_series.get(name)", _OLDEST_SERIES),
-            Edit("kvstore.standby.source:Source.step", "head.order < (applied.period, applied.time_ms)", "False"),
+            Edit("kvstore.backups.standby.source:Source.series_for", "self._former_series.get(name)", _OLDEST_SERIES),
+            Edit(
+                "kvstore.backups.standby.source:Source.step", "head.order < (applied.period, applied.time_ms)", "False"
+            ),
         ),
         world=TwoSites(
             (
@@ -62,7 +68,7 @@ BUGS = (
         seen="classic (a failback to a former primary that has not caught up)",
         patches=(
             Edit(
-                "kvstore.standby.promotion_checks:PromotionChecks._lacking",
+                "kvstore.backups.standby.promotion_checks:PromotionChecks._lacking",
                 "if cut.order > reached and",
                 "if False and",
             ),
@@ -76,7 +82,7 @@ BUGS = (
         name="paired-site-starts-open",
         says="A lost site that returns serves clients until its follower has read the archive.",
         seen="kvstore 0.6.0, after a power cut",
-        patches=(Edit("kvstore.meta.site_door:Door.__init__", "-math.inf", "boot_ms() + OPEN_MS"),),
+        patches=(Edit("kvstore.server.meta.site_door:Door.__init__", "-math.inf", "boot_ms() + OPEN_MS"),),
         world=TwoSites((Round("failover", (("stop-follower", "active"),)),)),
         seeds_max=3,
     ),

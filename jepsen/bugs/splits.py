@@ -13,7 +13,7 @@ BUGS = (
         seen="classic (off by one)",
         patches=(
             Edit(
-                "kvstore.state.split:divide",
+                "kvstore.server.state.split:divide",
                 "id=split.child, start=split.key,",
                 'id=split.child, start=split.key + b"\\0",',
             ),
@@ -26,7 +26,7 @@ BUGS = (
         seen="Dgraph 1.1.1 (Jepsen 2020): shards that move lose acknowledged inserts",
         patches=(
             Edit(
-                "kvstore.state.shard:ShardState.apply_split",
+                "kvstore.server.state.shard:ShardState.apply_split",
                 "child.dirty = True",
                 "child.dirty = True\n"
                 "    for key, _ in self._store.scan(right.start, right.end, limit=10_000, bytes_max=1 << 30)[0]:\n"
@@ -39,7 +39,9 @@ BUGS = (
         name="child-not-flushed",
         says="After a split, the parent is flushed without its child, so a crash loses the child.",
         seen="classic",
-        patches=(Edit("kvstore.state.shard:ShardState.apply_split", "child.dirty = True", "child.dirty = False"),),
+        patches=(
+            Edit("kvstore.server.state.shard:ShardState.apply_split", "child.dirty = True", "child.dirty = False"),
+        ),
         world=Store("register", ("split", "kill-all"), {"flush_ms": 100, "nodes": 3, "disk_seconds": (0.02, 0.1)}),
     ),
     Bug(
@@ -48,16 +50,16 @@ BUGS = (
         seen="classic (a command that outlives its epoch)",
         patches=(
             Edit(
-                "kvstore.state.exactly_once:ExactlyOnce.apply",
+                "kvstore.server.state.exactly_once:ExactlyOnce.apply",
                 "if write.version != executor.version:",
                 "if False:",
             ),
             Edit(
-                "kvstore.state.exactly_once:ExactlyOnce.apply",
+                "kvstore.server.state.exactly_once:ExactlyOnce.apply",
                 "if executor.start <= key < executor.end:",
                 "if True:",
             ),
-            Edit("kvstore.state.dispatch:dispatch", "if not executor.covers(operation):", "if False:"),
+            Edit("kvstore.server.state.dispatch:dispatch", "if not executor.covers(operation):", "if False:"),
         ),
         world=Store("register", ("split", "kill-all", "kill"), {**_BUSY, "flush_ms": 5_000, "nodes": 3}),
     ),
@@ -67,14 +69,14 @@ BUGS = (
         seen="TiKV #14699: read out of the range after a split",
         patches=(
             Edit(
-                "kvstore.state.shard:ShardState.read",
+                "kvstore.server.state.shard:ShardState.read",
                 "if version != self.descriptor.version",
                 "if version != self.descriptor.version and not any(type(one) is Scan for one in operations)",
             ),
-            Edit("kvstore.state.reader:_execute", "not executor.covers(operation)", "False"),
-            Edit("kvstore.state.reader:scan_page", "assert executor.covers(operation)", "pass"),
+            Edit("kvstore.server.state.reader:_execute", "not executor.covers(operation)", "False"),
+            Edit("kvstore.server.state.reader:scan_page", "assert executor.covers(operation)", "pass"),
             Edit(
-                "kvstore.state.reader:scan_page",
+                "kvstore.server.state.reader:scan_page",
                 "start, end = executor.bounds(operation.start, operation.end)",
                 "start, end = executor.bounds(operation.start, operation.end)\n"
                 "    start, end = max(start, executor.start), min(end, executor.end)\n"

@@ -18,7 +18,7 @@ _CRASHES_UNDER_LOAD = {
     "fault_seconds": 15.0,
 }
 """Leaves enough time between crashes for writes to resume, so that entries are applied during each flush."""
-_ONE_MORE_COMMIT = (Edit("kvstore.storage.memory:MemoryDisk.crash", "rng.choice((0, 0, 1, 2, 1_000))", "1"),)
+_ONE_MORE_COMMIT = (Edit("jepsen.memory.stores:MemoryDisk.crash", "rng.choice((0, 0, 1, 2, 1_000))", "1"),)
 """Makes every crash during a flush fall right after its first transaction."""
 
 BUGS = (
@@ -101,7 +101,7 @@ BUGS = (
         seen="classic",
         patches=(
             Edit(
-                "kvstore.host.flush:Flusher._on_flushed",
+                "kvstore.server.multiraft.flush:Flusher._on_flushed",
                 "compact_to = self._compact_to(replica, image.applied_index)",
                 "compact_to = self._compact_to(replica, replica.state.applied_index)",
             ),
@@ -128,7 +128,7 @@ BUGS = (
         seen="classic",
         patches=(
             Edit(
-                "kvstore.host.snapshots:Snapshots._stream",
+                "kvstore.server.multiraft.snapshots:Snapshots._stream",
                 "header = reader.header",
                 "header = reader.header\n"
                 "    state = replica.state\n"

@@ -13,7 +13,7 @@ _OVERLAPPING = {
 }
 """Slow links make commits overlap."""
 _LATE_RESOLVE = Edit(
-    "kvstore.service.commit.coordinator:_Commit._clean_up",
+    "kvstore.server.service.commit.coordinator:_Commit._clean_up",
     "await self._cleaner.finish(",
     "await asyncio.sleep(0.3)\n    await self._cleaner.finish(",
 )
@@ -26,7 +26,7 @@ BUGS = (
         seen="classic (snapshot isolation)",
         patches=(
             Edit(
-                "kvstore.state.locks:wanted_by",
+                "kvstore.server.state.locks:wanted_by",
                 "footprint(prepare.txn)",
                 "[one for one in footprint(prepare.txn) if one.exclusive]",
             ),
@@ -39,7 +39,7 @@ BUGS = (
         seen="classic (repeatable read)",
         patches=(
             Edit(
-                "kvstore.state.conditional:Evaluation._holds",
+                "kvstore.server.state.conditional:Evaluation._holds",
                 "[(key, record.mod_revision) for key, record in pairs] == condition.keys",
                 "all((found := self._get(key)) and found.mod_revision == at for key, at in condition.keys)",
             ),
@@ -50,7 +50,9 @@ BUGS = (
         name="lock-dropped-by-a-split",
         says="A split's right-hand shard does not inherit the locks and pending writes in its range.",
         seen="classic",
-        patches=(Edit("kvstore.state.locks:Locks.split", 'right.parts.extend(narrowed(parts, key, b""))', "pass"),),
+        patches=(
+            Edit("kvstore.server.state.locks:Locks.split", 'right.parts.extend(narrowed(parts, key, b""))', "pass"),
+        ),
         world=Store("txn-bank", ("split",), {**_OVERLAPPING, "rate": 120.0}),
     ),
     Bug(
@@ -59,7 +61,7 @@ BUGS = (
         seen="classic",
         patches=(
             Edit(
-                "kvstore.state.participant:Participant._decide",
+                "kvstore.server.state.participant:Participant._decide",
                 "if not any(contains(part.start, part.end, decide.key) for part in parts):",
                 "if False:",
             ),
@@ -72,7 +74,7 @@ BUGS = (
         seen="classic",
         patches=(
             Edit(
-                "kvstore.service.commit.coordinator:_Commit._decide",
+                "kvstore.server.service.commit.coordinator:_Commit._decide",
                 "attempt = decide.attempt",
                 "attempt = decide.attempt\n"
                 "    if not self._txn.results:\n"
@@ -87,28 +89,30 @@ BUGS = (
         name="read-misses-decided-commit",
         says="A read ignores locks, so it misses a commit that was acknowledged before its shard applied it.",
         seen="classic",
-        patches=(Edit("kvstore.state.reader:read", "if results is None or not executor.locks.parts:", "if True:"),),
+        patches=(
+            Edit("kvstore.server.state.reader:read", "if results is None or not executor.locks.parts:", "if True:"),
+        ),
         world=Store("txn-append", (), _OVERLAPPING, ground=(_LATE_RESOLVE,)),
     ),
     Bug(
         name="scan-of-several-moments",
         says="A scan takes the shards' revisions, read one after another, for one moment.",
         seen="classic (read skew)",
-        patches=(Edit("kvstore.service.moments:Moments._find", "len(pieces) == 1 or", "pieces or"),),
+        patches=(Edit("kvstore.server.service.moments:Moments._find", "len(pieces) == 1 or", "pieces or"),),
         world=Store("txn-bank", (), {**_OVERLAPPING, "rate": 120.0}),
     ),
     Bug(
         name="past-divides-a-commit",
         says="A read at a past time ignores the parts of commits that shards have applied since.",
         seen="classic (read skew)",
-        patches=(Edit("kvstore.state.participant:Participant._resolve", "self._note_applied(parts)", "pass"),),
+        patches=(Edit("kvstore.server.state.participant:Participant._resolve", "self._note_applied(parts)", "pass"),),
         world=Store("txn-bank", (), _OVERLAPPING),
     ),
     Bug(
         name="renewal-lost-to-expiry",
         says="An expiry that was proposed before a renewal was applied still ends the lease.",
         seen="classic",
-        patches=(Edit("kvstore.state.leases:Leases.expire", "cancel(home, serial)", "cancel(home)"),),
+        patches=(Edit("kvstore.server.state.leases:Leases.expire", "cancel(home, serial)", "cancel(home)"),),
         world=Store("lease", (), {**_OVERLAPPING, "clients": 24}),
     ),
     Bug(
@@ -117,7 +121,7 @@ BUGS = (
         seen="classic (a paused lock holder)",
         patches=(
             Edit(
-                "kvstore.state.conditional:Evaluation._holds",
+                "kvstore.server.state.conditional:Evaluation._holds",
                 "actual = 0 if record is None",
                 "actual = condition.operand if record is None",
             ),

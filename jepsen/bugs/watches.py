@@ -15,7 +15,9 @@ BUGS = (
         seen="classic",
         patches=(
             Edit(
-                "kvstore.state.history_reads:HistoryReader.changes", "if behind:", "if behind and span.start >= start:"
+                "kvstore.server.state.history_reads:HistoryReader.changes",
+                "if behind:",
+                "if behind and span.start >= start:",
             ),
         ),
         world=Store("watch", ("split",), {**_BRIEF, "shards": 1}, _FULL_HISTORY),
@@ -26,7 +28,7 @@ BUGS = (
         seen="classic (one position per shard)",
         patches=(
             Edit(
-                "kvstore.service.watch.keyspace:KeyspaceWatches._read_revision",
+                "kvstore.server.service.watch.keyspace:KeyspaceWatches._read_revision",
                 "if max(reached) > revision:",
                 "state = self._source.tail.state_of(route.id)\n"
                 "    spans = state.history.spans if state and state.history else ()\n"
@@ -42,7 +44,9 @@ BUGS = (
         name="compacted-event-skipped",
         says="A watch below the compaction point continues with the retained changes instead of failing.",
         seen="classic",
-        patches=(Edit("kvstore.state.history_reads:HistoryReader.changes", "if 0 <= revision < floor:", "if False:"),),
+        patches=(
+            Edit("kvstore.server.state.history_reads:HistoryReader.changes", "if 0 <= revision < floor:", "if False:"),
+        ),
         world=Store("watch", (), _BRIEF, _SHORT_HISTORY),
     ),
     Bug(
@@ -50,10 +54,10 @@ BUGS = (
         says="TTLs are measured with the wall clock, so keys expire early after it jumps.",
         seen="classic",
         patches=(
-            Edit("kvstore.replica.countdown:Countdown._now", "boot_ms", "wall_ms"),
-            Edit("kvstore.replica.countdown:Countdown.measure", "boot_ms", "wall_ms"),
+            Edit("kvstore.server.replica.countdown:Countdown._now", "boot_ms", "wall_ms"),
+            Edit("kvstore.server.replica.countdown:Countdown.measure", "boot_ms", "wall_ms"),
             Edit(
-                "kvstore.host.upkeep:Upkeep.tick",
+                "kvstore.server.multiraft.upkeep:Upkeep.tick",
                 "conditions = (",
                 "now_ms = environment.clock.wall_ms()\n    conditions = (",
             ),

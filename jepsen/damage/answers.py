@@ -17,9 +17,9 @@ from urllib.parse import quote
 from jepsen.damage.cluster import SupervisedCluster
 from jepsen.damage.model import KEYSPACE, PREFIX, Change, Model, Record, random_key
 from jepsen.damage.outcomes import Outcome, RoundFailed
-from kvstore.backup.files import open_backup
-from kvstore.backup.piece_files import PieceFile
-from kvstore.backup.verify import verify
+from kvstore.backups.backup.files import open_backup
+from kvstore.backups.backup.piece_files import PieceFile
+from kvstore.backups.backup.verify import verify
 from kvstore.client import Client, Compare, Conflict, Found, LeaseNotFound, NotFound
 from kvstore.storage.records import split_data
 

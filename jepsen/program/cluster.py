@@ -14,9 +14,9 @@ from jepsen.sim.latency_model import Pair
 from jepsen.sim.loop import EPOCH_SECONDS
 from jepsen.sim.network import CONTEXT_OF_NOBODY
 from kvstore.base.ids import META_SHARD
-from kvstore.base.key_groups import is_legal_cut
 from kvstore.base.shards import user_bounds
 from kvstore.client import Client
+from kvstore.server.state.key_groups import is_legal_cut
 from kvstore.testing.links import Group, check_node, sides_of
 
 WAIT_SECONDS = 60.0  # outlasts any default fault

@@ -16,10 +16,10 @@ from jepsen.program.loop import ProgramLoop
 from jepsen.program.nemesis import Nemesis
 from jepsen.sim.cluster import SimCluster
 from kvstore.client.features.renewer import Holding
-from kvstore.replica.replica import Replica
-from kvstore.replica.timer_queue import Running
-from kvstore.state.lease_records import SWEEP, lease_id
-from kvstore.state.maintenance import Expire
+from kvstore.server.replica.replica import Replica
+from kvstore.server.replica.timer_queue import Running
+from kvstore.server.state.lease_records import SWEEP, lease_id
+from kvstore.server.state.maintenance import Expire
 
 QUIET_SECONDS = 0.4  # for a change to reach its watchers in a stable cluster
 RECOVERY_SECONDS = 10.0  # for nodes and clients to react to a fault or its end

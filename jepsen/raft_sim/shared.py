@@ -1,7 +1,7 @@
 """Confirms reads with node-level support epochs (raft/support.py).
 
-This is a single-group version of kvstore/host/reads/shared_rounds.py. Its requests are not Raft messages but suffer
-the same loss, duplication and delay.
+This is a single-group version of kvstore/server/multiraft/reads/shared_rounds.py. Its requests are not Raft messages
+but suffer the same loss, duplication and delay.
 """
 
 from dataclasses import dataclass

@@ -41,7 +41,7 @@ from jepsen.workloads.recorder import Recorder
 from jepsen.workloads.rest import OverRest
 from jepsen.workloads.sync import RegisterSync
 from kvstore.base.errors import KVError
-from kvstore.placement.replica_gc import LEADERLESS_SECONDS
+from kvstore.server.placement.replica_gc import LEADERLESS_SECONDS
 
 CALL_SECONDS_MAX = 3.0
 RECOVERY_SECONDS_MAX = 60.0

@@ -7,21 +7,21 @@ from unittest.mock import patch
 SMALL = {
     "kvstore.client.features.subscription.WINDOW_BYTES": 400,
     "kvstore.client.features.subscription.CREDIT_STEP_BYTES": 100,
-    "kvstore.replica.countdown.LOAD_STEP": 3,
-    "kvstore.replica.timer_queue.NEAR_MS": 1_000,
-    "kvstore.replica.timer_queue.PARTITION_MAX": 16,
-    "kvstore.replica.timer_queue.POOL_BYTES": 500,
-    "kvstore.service.watch.deltas.PAGE_BYTES": 4_000,
-    "kvstore.service.watch.recent.BYTES_MAX": 4_000,
-    "kvstore.state.apply.Executor.many_keys": 1,
-    "kvstore.state.history_reads.READ_BYTES_MAX": 16_000,
+    "kvstore.server.replica.countdown.LOAD_STEP": 3,
+    "kvstore.server.replica.timer_queue.NEAR_MS": 1_000,
+    "kvstore.server.replica.timer_queue.PARTITION_MAX": 16,
+    "kvstore.server.replica.timer_queue.POOL_BYTES": 500,
+    "kvstore.server.service.watch.deltas.PAGE_BYTES": 4_000,
+    "kvstore.server.service.watch.recent.BYTES_MAX": 4_000,
+    "kvstore.server.state.apply.Executor.many_keys": 1,
+    "kvstore.server.state.history_reads.READ_BYTES_MAX": 16_000,
     "kvstore.storage.state.lookup.TOGETHER_KEYS_MIN": 1,
 }
 SMALL_DELETES = {
-    "kvstore.state.nested.SPREAD_KEYS": 1,
-    "kvstore.state.large_delete.STEP_KEYS": 1,
-    "kvstore.state.history_reads.PART_COST_BYTES": 1 << 30,
-    "kvstore.api.etcd.watch_events.RESPONSE_BYTES": 100,
+    "kvstore.server.state.nested.SPREAD_KEYS": 1,
+    "kvstore.server.state.large_delete.STEP_KEYS": 1,
+    "kvstore.server.state.history_reads.PART_COST_BYTES": 1 << 30,
+    "kvstore.server.api.etcd.watch_events.RESPONSE_BYTES": 100,
 }
 """An etcd delete of a few keys takes an entry for each, and watchers read each key separately."""
 

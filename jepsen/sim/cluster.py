@@ -12,6 +12,7 @@ from enum import Enum
 from pathlib import Path
 from typing import Any
 
+from jepsen.memory.transport import LatencyModel
 from jepsen.sim.latency_model import Chance
 from jepsen.sim.loop import Process, VirtualLoop
 from jepsen.sim.machine import Machine
@@ -19,14 +20,13 @@ from jepsen.sim.network import CLIENTS, CONTEXT_OF_NOBODY, Network
 from jepsen.sim.node import SimClock, SimNode
 from jepsen.sim.swarm import Swarm
 from jepsen.sim.wire import SimConnector
-from kvstore.base.config import NodeConfig, ReadMode
 from kvstore.base.errors import KVError, StartedTooEarly, StartRefused
 from kvstore.base.ids import DEFAULT_KEYSPACE_NAME, META_SHARD
 from kvstore.client import Client
-from kvstore.replica.replica import Replica
+from kvstore.server.config.node import NodeConfig, ReadMode
+from kvstore.server.replica.replica import Replica
+from kvstore.server.transport.settings import TransportSettings
 from kvstore.storage.errors import FileDamaged
-from kvstore.transport.memory import LatencyModel
-from kvstore.transport.settings import TransportSettings
 
 PORT = 7_001
 ETCD_PORT = 2_379

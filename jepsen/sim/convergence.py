@@ -5,9 +5,9 @@ It reads node state directly, so checking does not affect the run.
 
 from jepsen.sim.cluster import SimCluster
 from kvstore.base.ids import META_SHARD
-from kvstore.meta.settings import meta_voters
-from kvstore.placement.replica_gc import LEADERLESS_SECONDS
-from kvstore.replica.replica import Replica
+from kvstore.server.meta.settings import meta_voters
+from kvstore.server.placement.replica_gc import LEADERLESS_SECONDS
+from kvstore.server.replica.replica import Replica
 from kvstore.storage import records
 from kvstore.storage.keys import LogKind, log_key
 

@@ -12,11 +12,11 @@ from typing import cast
 
 from jepsen.sim.http import Served
 from jepsen.sim.network import Host, Stream
-from kvstore.api.etcd.transport.listener import EtcdSite
-from kvstore.api.http.tls_site import AcceptedSocket
-from kvstore.base.config import EtcdAddress, NodeConfig
-from kvstore.base.metrics import Metrics
 from kvstore.node.etcd import NodeEtcd
+from kvstore.server.api.etcd.transport.listener import EtcdSite
+from kvstore.server.api.http.tls_site import AcceptedSocket
+from kvstore.server.config.node import EtcdAddress, NodeConfig
+from kvstore.server.metrics import Metrics
 
 
 class _NoSocket:

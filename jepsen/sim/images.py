@@ -6,11 +6,11 @@ Invariant: an image shares nothing that can change with its disk, or with a disk
 import copy
 from dataclasses import dataclass
 
-from kvstore.meta.replacement import Membership
+from jepsen.memory.environment import MemoryEnvironment
+from jepsen.memory.journal import MemoryFiles
+from jepsen.memory.stores import MemoryDisk
+from kvstore.server.meta.replacement import Membership
 from kvstore.storage.errors import FileDamaged
-from kvstore.storage.log.memory_journal import MemoryFiles
-from kvstore.storage.memory import MemoryDisk
-from kvstore.storage.memory_env import MemoryEnvironment
 
 
 @dataclass(frozen=True, slots=True)

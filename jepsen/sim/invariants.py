@@ -28,9 +28,9 @@ from jepsen.sim.ranges import Broken, Ranges
 from jepsen.sim.verdicts import Stragglers
 from kvstore.base.errors import DamagedRecord
 from kvstore.base.limits import CLIENT_FRAMES_MAX, PENDING_READS_MAX, STAGED_BYTES_MAX, UNCOMMITTED_BYTES_MAX
-from kvstore.host.driver import HostDriver
-from kvstore.replica.replica import Replica
-from kvstore.state.session import encode_session
+from kvstore.server.multiraft.driver import HostDriver
+from kvstore.server.replica.replica import Replica
+from kvstore.server.state.session import encode_session
 from kvstore.storage import records
 from kvstore.storage.keys import LogKind, log_key
 from kvstore.storage.planes import PLANES, block_bounds

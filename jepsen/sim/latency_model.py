@@ -8,9 +8,9 @@ Invariant: each draw depends only on the seed, a name, the current millisecond a
 import random
 from zlib import crc32
 
+from jepsen.memory.transport import LatencyModel, MemoryNetwork
 from jepsen.sim.loop import VirtualLoop
-from kvstore.transport.memory import LatencyModel, MemoryNetwork
-from kvstore.transport.settings import TransportSettings
+from kvstore.server.transport.settings import TransportSettings
 
 Pair = tuple[str, str]
 _MASK = (1 << 64) - 1

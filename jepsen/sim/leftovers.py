@@ -4,7 +4,7 @@ from contextlib import suppress
 
 from jepsen.sim.cluster import SimCluster
 from kvstore.base.errors import DamagedRecord
-from kvstore.replica.replica import Replica
+from kvstore.server.replica.replica import Replica
 from kvstore.storage.planes import KEY_LEASES, LEASE_TIMERS, LEASES
 
 LEASE_PLANES = {LEASES: "a lease", LEASE_TIMERS: "a lease timer", KEY_LEASES: "a leased key"}

@@ -5,12 +5,12 @@ Invariant: the disk and the clocks outlive the processes.
 
 import asyncio
 
+from jepsen.memory.stores import MemoryDisk
 from jepsen.sim.images import Image
 from jepsen.sim.latency_model import Chance, Pair
 from jepsen.sim.loop import Process
 from jepsen.sim.node import SimClock, SimNode
-from kvstore.meta.replacement import Membership
-from kvstore.storage.memory import MemoryDisk
+from kvstore.server.meta.replacement import Membership
 
 DISK_BYTES = 100 << 30
 FULL_BYTES = 600 << 20

@@ -14,11 +14,11 @@ from collections import Counter, deque
 from collections.abc import Awaitable, Callable, Iterable
 from typing import Any
 
+from jepsen.memory.transport import LatencyModel
 from jepsen.sim.latency_model import Chance, ModelledNetwork, Pair
 from jepsen.sim.loop import Process, VirtualLoop
 from kvstore.base.errors import KVError, Unavailable
-from kvstore.transport.memory import LatencyModel
-from kvstore.transport.settings import TransportSettings
+from kvstore.server.transport.settings import TransportSettings
 
 CLIENTS = "clients"
 """The link endpoint shared by all clients."""

@@ -20,26 +20,26 @@ from typing import Any, Protocol
 import msgspec
 from aiohttp import web
 
+from jepsen.memory.stores import MemoryDisk, MemoryLogStore, MemoryStateStore
+from jepsen.memory.transport import MemoryTransport
 from jepsen.sim.loop import EPOCH_SECONDS, Process, VirtualLoop
 from jepsen.sim.network import Host, Network
 from jepsen.sim.wire import SimForwarder, SimPeers, SimServer
-from kvstore.admin.peer_api import PeerClient
-from kvstore.base.config import NodeConfig
 from kvstore.base.errors import KVError
-from kvstore.gossip.push_pull import FullState, PushPull, StateExchanger
-from kvstore.gossip.resolver import Target
-from kvstore.host.driver import HostDriver
-from kvstore.meta.replacement import Membership
 from kvstore.node import Node, NodeStores
 from kvstore.node.gossip import NodeGossip
-from kvstore.replica.environment import Environment
-from kvstore.router.forward import Forwarder
+from kvstore.server.admin.peers.peer_api import PeerClient
+from kvstore.server.config.node import NodeConfig
+from kvstore.server.gossip.push_pull import FullState, PushPull, StateExchanger
+from kvstore.server.gossip.resolver import Target
+from kvstore.server.meta.replacement import Membership
+from kvstore.server.multiraft.driver import HostDriver
+from kvstore.server.replica.environment import Environment
+from kvstore.server.router.forward import Forwarder
+from kvstore.server.transport.connection import LinkStats
+from kvstore.server.transport.hello import Identity
 from kvstore.storage.errors import FileDamaged
-from kvstore.storage.memory import MemoryDisk, MemoryLogStore, MemoryStateStore
 from kvstore.storage.protocol import NodeIdentity
-from kvstore.transport.connection import LinkStats
-from kvstore.transport.hello import Identity
-from kvstore.transport.memory import MemoryTransport
 
 _STATE_PATH, _PAYLOAD_PATH, _GREET_PATH = "gossip/tale", "gossip/payload", "gossip/greet"
 _encode = msgspec.msgpack.Encoder().encode

@@ -12,8 +12,8 @@ from kvstore.base.ids import META_SHARD
 from kvstore.base.key_ranges import overlap
 from kvstore.base.limits import GIB
 from kvstore.base.shards import ShardDescriptor
-from kvstore.replica.condition import RUNNING, Condition
-from kvstore.replica.replica import Replica
+from kvstore.server.replica.condition import RUNNING, Condition
+from kvstore.server.replica.replica import Replica
 
 
 def without_majority(cluster: SimCluster) -> dict[int, str]:

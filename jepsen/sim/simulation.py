@@ -47,7 +47,7 @@ from jepsen.workloads.ttl_check import REBOOT
 from kvstore.base.errors import KVError
 from kvstore.base.ids import DEFAULT_KEYSPACE_NAME
 from kvstore.base.shards import user_bounds
-from kvstore.service.commit import resolver
+from kvstore.server.service.commit import resolver
 
 CALL_SECONDS_MAX = 3.0
 SETUP_SECONDS_MAX = 60.0

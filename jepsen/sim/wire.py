@@ -16,19 +16,19 @@ from aiohttp import web
 from jepsen.sim.http import accept, request
 from jepsen.sim.loop import EPOCH_SECONDS
 from jepsen.sim.network import CLIENTS, Host, Network, Stream
-from kvstore.admin.peer_api import PeerClient
-from kvstore.api.stream.session import StreamSession
-from kvstore.api.stream.socket import STREAMS
 from kvstore.base.clock import Clock
-from kvstore.base.config import NodeConfig
 from kvstore.base.errors import Invalid, Unavailable
 from kvstore.base.limits import STREAM_PROTOCOL
-from kvstore.base.memory import Memory
-from kvstore.base.metrics import Metrics
 from kvstore.client.connection import ConnectionLost
 from kvstore.node.http import NodeHttp
-from kvstore.router.forward import Forwarder, Link
-from kvstore.service.authenticator import Caller
+from kvstore.server.admin.peers.peer_api import PeerClient
+from kvstore.server.api.stream.session import StreamSession
+from kvstore.server.api.stream.socket import STREAMS
+from kvstore.server.config.node import NodeConfig
+from kvstore.server.metrics import Metrics
+from kvstore.server.resources.memory import Memory
+from kvstore.server.router.forward import Forwarder, Link
+from kvstore.server.service.authenticator import Caller
 from kvstore.wire import stream as stream_frames
 from kvstore.wire.stream import Hello, Welcome
 
@@ -122,7 +122,7 @@ class SimConnector:
 
 
 class _Served:
-    """The node's side of one stream; the counterpart of api/stream/socket."""
+    """The node's side of one stream; the counterpart of server/api/stream/socket."""
 
     def __init__(self, stream: Stream, make: Callable[[Callable[[], None]], StreamSession]) -> None:
         self._stream = stream

@@ -3,10 +3,10 @@
 from pathlib import Path
 
 from jepsen.sites.ledger import COUNTERS, EMPTY, Records, State, later, state_of
-from kvstore.archive import merge
-from kvstore.archive.catalog import Archive, Chain
-from kvstore.archive.cuts import Cut, cut_name
-from kvstore.backup.store import DirectoryStore
+from kvstore.backups.archive import merge
+from kvstore.backups.archive.catalog import Archive, Chain
+from kvstore.backups.archive.cuts import Cut, cut_name
+from kvstore.backups.backup.store import DirectoryStore
 
 
 class Stored:

@@ -14,25 +14,25 @@ from typing import Any
 from jepsen.workloads.archive_reader import Reader
 from jepsen.workloads.failing_bucket import FailingBucket, damage_a_file
 from jepsen.workloads.other_cluster import OtherCluster
-from kvstore.archive import merge
-from kvstore.archive.catalog import NotRestorable
-from kvstore.archive.claim import STEP_BACK_MS_MAX, Superseded
-from kvstore.archive.cluster import Survey
-from kvstore.archive.cuts import HISTORIES
-from kvstore.archive.follower import Follower
-from kvstore.archive.guest import Guest
-from kvstore.archive.histories import adopted_id, history_at
-from kvstore.archive.ownership import ForeignArchive, Refused
-from kvstore.archive.setup import Options, Setup
-from kvstore.archive.view import ArchiveView
-from kvstore.archive.writer import Writer
-from kvstore.backup.fetch import PieceRequest
-from kvstore.backup.frames import BackupDamaged, Frame
-from kvstore.backup.store import StoreError
+from kvstore.backup_format.frames import BackupDamaged, Frame
+from kvstore.backups.archive import merge
+from kvstore.backups.archive.catalog import NotRestorable
+from kvstore.backups.archive.claim import STEP_BACK_MS_MAX, Superseded
+from kvstore.backups.archive.cluster import Survey
+from kvstore.backups.archive.cuts import HISTORIES
+from kvstore.backups.archive.follower import Follower
+from kvstore.backups.archive.guest import Guest
+from kvstore.backups.archive.histories import adopted_id, history_at
+from kvstore.backups.archive.ownership import ForeignArchive, Refused
+from kvstore.backups.archive.setup import Options, Setup
+from kvstore.backups.archive.view import ArchiveView
+from kvstore.backups.archive.writer import Writer
+from kvstore.backups.backup.fetch import PieceRequest
+from kvstore.backups.backup.store import StoreError
+from kvstore.backups.cluster.rest_cluster import RestCluster
 from kvstore.base.errors import KVError, Unavailable
 from kvstore.base.ids import DEFAULT_KEYSPACE_NAME
 from kvstore.remote.rest import Rest
-from kvstore.remote.rest_cluster import RestCluster
 
 RETAIN_SECONDS = (3.0, 3_600.0)
 INCREMENTS_MAX = (3, 12)

@@ -19,7 +19,7 @@ from jepsen.workloads.base import Complaint, results
 from jepsen.workloads.change_log import COMPACTED, disk_was_full
 from jepsen.workloads.lease_check import GONE, SHED, Call, unanswered_renewals, violation
 from jepsen.workloads.observer import check_watch
-from kvstore.state.leases import GRACES_MAX
+from kvstore.server.state.leases import GRACES_MAX
 
 HARMLESS_FAULTS = frozenset({"clock", "disk-full", "drain", "merge", "move", "scatter", "split", "transfer"})
 """They leave every node running and reachable."""

@@ -14,8 +14,8 @@ from typing import Any
 from jepsen.workloads.base import EtcdAccess
 from jepsen.workloads.etcd_check import Record, Segment
 from jepsen.workloads.grpc_channel import GrpcCall, GrpcChannel, GrpcError
-from kvstore.api.etcd import messages as pb
 from kvstore.base.errors import Compacted, DiskFull, KVError, LeaseNotFound, Overloaded, Timeout, TooLarge, Unavailable
+from kvstore.server.api.etcd import messages as pb
 
 CALL_SECONDS = 3.0
 RETRY_SECONDS = 0.1

@@ -23,11 +23,11 @@ from jepsen.workloads.base import Judgement, Workload, results
 from jepsen.workloads.holder import ATTEMPT_SECONDS, Holder
 from jepsen.workloads.progress_check import CLIENT, SERVE_SECONDS, SETTLE_SECONDS, Probes, Shard, flush_delay
 from jepsen.workloads.recorder import Answer, Op, Recorder
-from kvstore.base.config import NodeConfig
 from kvstore.base.errors import Conflict, KVError, LeaseNotFound, Timeout
 from kvstore.base.ids import DEFAULT_KEYSPACE_NAME
 from kvstore.client import Client
 from kvstore.operations.leases import home_key
+from kvstore.server.config.node import NodeConfig
 
 JUDGED_SECONDS = 20.0
 """How long the probes continue after SETTLE_SECONDS, in addition to the `flush_delay`."""

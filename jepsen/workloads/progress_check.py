@@ -29,7 +29,7 @@ import msgspec
 from jepsen.checker.history import History, Operation
 from jepsen.workloads.base import Complaint, results
 from jepsen.workloads.lease_check import OK, Call, unanswered_renewals, violation
-from kvstore.host.flush import PUT_OFF_INTERVALS
+from kvstore.server.multiraft.flush import PUT_OFF_INTERVALS
 
 CLIENT = "the client"
 LEAD_SECONDS = 10.0

@@ -1,6 +1,7 @@
 """A node's health record, and the vitals from which its peers learn it.
 
-host/health writes the record. Leader transfer, campaigns, placement, readiness, status and metrics read it.
+server/multiraft/health/monitor writes the record. Leader transfer, campaigns, placement, readiness, status and metrics
+read it.
 
 Invariant: health never affects safety. It decides only who should lead, and what operators are told.
 Invariant: health is relative. A leadership moves only to a node with a lower `Severity`.

@@ -38,7 +38,7 @@ PROBLEM_CHARS_MAX = 500
 OWN = "own"  # in place of a checksum: the keyspace is as the cluster's own last active period has left it
 
 Role = Literal["active", "fenced", "demoted", "standby", "promoting"]
-"""Only an active cluster serves clients, and a paired one only while it is open (meta/site_door.py).
+"""Only an active cluster serves clients, and a paired one only while it is open (server/meta/site_door.py).
 
 fenced     It may differ from the archive: its demotion is unfinished, it has lost writes, or it was replaced.
 demoted    Its operator has given it up, so it may be overwritten.

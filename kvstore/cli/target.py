@@ -302,9 +302,9 @@ def _unhandled(error: Exception) -> CommandFailed:
 
 
 def _storage_failure(error: Exception) -> CommandFailed | None:
-    from kvstore.backup.encryption import KeyMismatch
-    from kvstore.backup.frames import BackupDamaged
-    from kvstore.backup.store import StoreError  # deferred, to keep startup fast
+    from kvstore.backup_format.frames import BackupDamaged
+    from kvstore.backups.backup.encryption import KeyMismatch
+    from kvstore.backups.backup.store import StoreError  # deferred, to keep startup fast
 
     if isinstance(error, KeyMismatch):
         return CommandFailed(error.code, str(error), hint=error.hint)

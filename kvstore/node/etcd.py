@@ -16,43 +16,43 @@ from dataclasses import dataclass
 from functools import partial
 from typing import TYPE_CHECKING
 
-from kvstore.admin import calls
-from kvstore.admin.node_admin import NodeAdmin
-from kvstore.admin.peer_api import PeerClient
-from kvstore.api.etcd import election, kv, lease, lock, watch
-from kvstore.api.etcd.batcher import Batcher
-from kvstore.api.etcd.endpoint import Endpoint
-from kvstore.api.etcd.metrics import Exporter
-from kvstore.api.etcd.ranges import RangeReader
-from kvstore.api.etcd.snapshot import Snapshots
-from kvstore.api.etcd.traffic import NodeTraffic
-from kvstore.api.etcd.transport import gateway
-from kvstore.api.etcd.transport.grpc_server import GrpcServer
-from kvstore.api.etcd.transport.http2 import Http2Server
-from kvstore.api.etcd.transport.listener import EtcdSite
-from kvstore.api.http.browser_guard import BrowserGuard
-from kvstore.api.http.connection_slots import ConnectionSlots
-from kvstore.api.http.server import ApiRunner
-from kvstore.api.rest.backup import BackupRelay, Pieces
-from kvstore.base.config import EtcdAddress, NodeConfig
 from kvstore.base.errors import Conflict, Invalid, KVError, StartRefused
-from kvstore.base.memory import Memory
-from kvstore.base.metrics import Metrics
-from kvstore.gossip.driver import GossipDriver
 from kvstore.node.etcd_rejoin import Rejoin
 from kvstore.node.etcd_urls import EtcdUrls, own_urls
 from kvstore.node.http import SHUTDOWN_SECONDS, bind_address
-from kvstore.router.router import ShardRouter
-from kvstore.service.authenticator import Authenticator
-from kvstore.service.availability import Availability
-from kvstore.service.key_counts import KeyCounts
-from kvstore.service.service import Service
-from kvstore.transport.connection import LinkStats
-from kvstore.transport.peer_dialer import PeerDialer
-from kvstore.transport.quiet_log import QuietLog
+from kvstore.server.admin.node_admin import NodeAdmin
+from kvstore.server.admin.peers import calls
+from kvstore.server.admin.peers.peer_api import PeerClient
+from kvstore.server.api.etcd import election, kv, lease, lock, watch
+from kvstore.server.api.etcd.batcher import Batcher
+from kvstore.server.api.etcd.endpoint import Endpoint
+from kvstore.server.api.etcd.metrics import Exporter
+from kvstore.server.api.etcd.ranges import RangeReader
+from kvstore.server.api.etcd.snapshot import Snapshots
+from kvstore.server.api.etcd.traffic import NodeTraffic
+from kvstore.server.api.etcd.transport import gateway
+from kvstore.server.api.etcd.transport.grpc_server import GrpcServer
+from kvstore.server.api.etcd.transport.http2 import Http2Server
+from kvstore.server.api.etcd.transport.listener import EtcdSite
+from kvstore.server.api.http.browser_guard import BrowserGuard
+from kvstore.server.api.http.connection_slots import ConnectionSlots
+from kvstore.server.api.http.server import ApiRunner
+from kvstore.server.api.rest.backup import BackupRelay, Pieces
+from kvstore.server.config.node import EtcdAddress, NodeConfig
+from kvstore.server.gossip.driver import GossipDriver
+from kvstore.server.metrics import Metrics
+from kvstore.server.resources.memory import Memory
+from kvstore.server.router.router import ShardRouter
+from kvstore.server.service.authenticator import Authenticator
+from kvstore.server.service.availability import Availability
+from kvstore.server.service.key_counts import KeyCounts
+from kvstore.server.service.service import Service
+from kvstore.server.transport.connection import LinkStats
+from kvstore.server.transport.peer_dialer import PeerDialer
+from kvstore.server.transport.quiet_log import QuietLog
 
 if TYPE_CHECKING:
-    from kvstore.transport.tls import NodeTls
+    from kvstore.server.transport.tls import NodeTls
 
 logger = logging.getLogger(__name__)
 

@@ -6,9 +6,9 @@ Invariant: everything that the etcd API reports from this node's memory, instead
 import asyncio
 from collections.abc import Awaitable, Callable
 
-from kvstore.admin.node_admin import NodeAdmin
 from kvstore.node.etcd_urls import EtcdUrls
-from kvstore.service.availability import Availability
+from kvstore.server.admin.node_admin import NodeAdmin
+from kvstore.server.service.availability import Availability
 
 POLL_SECONDS = 0.02
 
@@ -53,7 +53,7 @@ class Rejoin:
         return now.data_bytes > 0
 
     def _needs_usage(self, number: int) -> bool:
-        """Whether the keyspace's size comes from admin/tenant_reports, and not from a replica on this node."""
+        """Whether the keyspace's size comes from server/admin/tenant_reports, and not from a replica on this node."""
         return number in self._reports.quotas() or self._availability.applied_revision(number) is None
 
     async def _wait_for_usage(self, numbers: list[int]) -> None:

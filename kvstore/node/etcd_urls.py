@@ -8,13 +8,13 @@ raises its gossip incarnation, so each incarnation is asked once.
 import asyncio
 from collections.abc import Awaitable, Callable, Iterable
 
-from kvstore.admin import calls
-from kvstore.admin.peer_api import PeerClient
-from kvstore.base.config import WILDCARD_HOSTS, EtcdAddress, NodeConfig, Phase, split_address
 from kvstore.base.errors import Invalid, KVError
-from kvstore.gossip.driver import GossipDriver
-from kvstore.gossip.member import Member
-from kvstore.meta.members import Records
+from kvstore.server.admin.peers import calls
+from kvstore.server.admin.peers.peer_api import PeerClient
+from kvstore.server.config.node import WILDCARD_HOSTS, EtcdAddress, NodeConfig, Phase, split_address
+from kvstore.server.gossip.driver import GossipDriver
+from kvstore.server.gossip.member import Member
+from kvstore.server.meta.members import Records
 
 REFRESH_SECONDS = 2.0
 RECORDS_SECONDS = 0.5  # for the meta leader to respond; then the last copy is used

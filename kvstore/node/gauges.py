@@ -4,15 +4,15 @@ from collections.abc import Mapping
 from typing import TYPE_CHECKING, Protocol
 
 from kvstore.base.clock import Clock
-from kvstore.base.memory import Memory
-from kvstore.base.metrics import Metrics
-from kvstore.host.driver import HostDriver
+from kvstore.server.metrics import Metrics
+from kvstore.server.multiraft.driver import HostDriver
+from kvstore.server.resources.memory import Memory
+from kvstore.server.transport.connection import LinkStats
 from kvstore.storage.log.store import EnvLogStore
 from kvstore.storage.state.store import EnvStateStore
-from kvstore.transport.connection import LinkStats
 
 if TYPE_CHECKING:
-    from kvstore.transport.tls import NodeTls
+    from kvstore.server.transport.tls import NodeTls
 
 
 class Links(Protocol):

@@ -47,7 +47,7 @@ def load_health(path: Path | None, wall_ms: Callable[[], int]) -> DiskHealth:
 
 
 def add_rewrites(health: DiskHealth, rewrites: Iterable[Rewrite]) -> None:
-    """A file that lost records counts as repaired only once the scrub has found their shards (host/repair)."""
+    """A file that lost records counts as repaired only once the scrub has found their shards (damage/repair)."""
     for rewrite in rewrites:
         known = any(one.file == rewrite.file and one.shard == NO_SHARD for one in health.findings)
         if rewrite.lost_records is not None or not (known and health.unrepaired()):

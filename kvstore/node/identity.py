@@ -11,18 +11,18 @@ from functools import partial
 import msgspec
 
 from kvstore import __version__
-from kvstore.admin.peer_api import PeerClient
-from kvstore.base.config import NodeConfig
 from kvstore.base.damage import LOG_FILE, NO_SHARD, DiskHealth, Repair
 from kvstore.base.errors import DamagedRecord, StartRefused
 from kvstore.base.ids import random_id
-from kvstore.base.security import required_by
-from kvstore.host.driver import HostDriver
-from kvstore.meta.bootstrap import Founding, founding_shards
-from kvstore.meta.first_start import founding_obstacle, refuse_older_copy, remember_identity, remember_start
-from kvstore.meta.replacement import Membership, request_replacement
 from kvstore.node.components import MemberStore, NodeStores
 from kvstore.node.own_membership import OwnMembership
+from kvstore.server.admin.peers.peer_api import PeerClient
+from kvstore.server.config.node import NodeConfig
+from kvstore.server.config.security import required_by
+from kvstore.server.meta.bootstrap import Founding, founding_shards
+from kvstore.server.meta.first_start import founding_obstacle, refuse_older_copy, remember_identity, remember_start
+from kvstore.server.meta.replacement import Membership, request_replacement
+from kvstore.server.multiraft.driver import HostDriver
 from kvstore.storage.directory import FORMAT, FORMAT_VERSION, MEMBER
 from kvstore.storage.errors import DirectoryLost
 from kvstore.storage.protocol import NodeIdentity

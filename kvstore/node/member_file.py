@@ -19,7 +19,7 @@ import msgspec
 
 from kvstore.base.clock import Clock
 from kvstore.base.errors import DamagedRecord, StartRefused
-from kvstore.meta.replacement import Membership
+from kvstore.server.meta.replacement import Membership
 from kvstore.storage import lost_copies
 from kvstore.storage.directory import MEMBER, lock_directory
 from kvstore.storage.small_files import read_file, replace_file

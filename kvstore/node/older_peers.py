@@ -1,7 +1,7 @@
 """Refuses to start beside a running node that is older than the previous release.
 
-The handshake (transport/hello) is what keeps log entries from such a node, whenever it starts. This check stops a
-mistaken rolling upgrade at its first node, while that can still go back to its release.
+The handshake (server/transport/hello) is what keeps log entries from such a node, whenever it starts. This check stops
+a mistaken rolling upgrade at its first node, while that can still go back to its release.
 
 Invariant: it passes before the directory's format is raised, and before a new node joins.
 """
@@ -9,13 +9,13 @@ Invariant: it passes before the directory's format is raised, and before a new n
 import asyncio
 import contextlib
 
-from kvstore.admin import calls
-from kvstore.admin.peer_api import PeerClient
-from kvstore.base.config import NodeConfig
 from kvstore.base.errors import Invalid, KVError, StartRefused
 from kvstore.base.versions import PREVIOUS, ClusterVersion, order
-from kvstore.meta.replacement import Membership, other_addresses
 from kvstore.node.duplicates import ASK_SECONDS
+from kvstore.server.admin.peers import calls
+from kvstore.server.admin.peers.peer_api import PeerClient
+from kvstore.server.config.node import NodeConfig
+from kvstore.server.meta.replacement import Membership, other_addresses
 
 
 async def refuse_older_peers(

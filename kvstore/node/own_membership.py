@@ -1,13 +1,13 @@
-"""The Membership of a running node, which node/replacement and admin/requirements both change.
+"""The Membership of a running node, which node/replacement and server/admin/members/requirements both change.
 
 Invariant: one write of the MEMBER file runs at a time, and it stores every change that was made before it began.
 """
 
 import asyncio
 
-from kvstore.meta.replacement import Membership
 from kvstore.node.components import MemberStore
 from kvstore.node.requirements import without_requirement
+from kvstore.server.meta.replacement import Membership
 
 
 class OwnMembership:

@@ -17,19 +17,19 @@ import logging
 
 import msgspec
 
-from kvstore.admin import calls
-from kvstore.admin.node_admin import NodeAdmin
 from kvstore.base.damage import NO_SHARD, Repair
 from kvstore.base.errors import DamagedRecord, KVError
 from kvstore.base.ids import META_SHARD
-from kvstore.host.core import HostCore
-from kvstore.meta.member_status import Gossip
 from kvstore.node.components import MemberStore
 from kvstore.node.own_membership import OwnMembership
+from kvstore.server.admin.node_admin import NodeAdmin
+from kvstore.server.admin.peers import calls
+from kvstore.server.meta.member_status import Gossip
+from kvstore.server.multiraft.core import HostCore
+from kvstore.server.transport.quiet_log import QuietLog
 from kvstore.storage.directory import MEMBER
 from kvstore.storage.errors import FilesDiverged
 from kvstore.storage.lost_copies import COPIES_MAX, DIVERGED
-from kvstore.transport.quiet_log import QuietLog
 
 logger = logging.getLogger(__name__)
 

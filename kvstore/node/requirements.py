@@ -1,7 +1,7 @@
 """Keeps a restart from turning off a protection that the cluster has required.
 
 Each member stores in its MEMBER file which protections it requires, before it serves anyone. The meta group would be
-too late: a node must know before it opens its port, with or without a quorum. meta/bootstrap checks a new node.
+too late: a node must know before it opens its port, with or without a quorum. server/meta/bootstrap checks a new node.
 
 Invariant: a member starts without a protection that it has required only if an administrator has removed that
            requirement, or a running member lacks it too. So a rollout can be taken back until its last restart, and a
@@ -14,14 +14,14 @@ from pathlib import Path
 
 import msgspec
 
-from kvstore.admin import calls
-from kvstore.admin.peer_api import PeerClient
-from kvstore.base.config import NodeConfig, Phase
 from kvstore.base.errors import KVError, StartRefused
-from kvstore.base.security import PROTECTIONS, flags_for, lacking, named
-from kvstore.meta.bootstrap import ASK_SECONDS
-from kvstore.meta.policy_cache import PolicyCache
-from kvstore.meta.replacement import Membership, other_addresses
+from kvstore.server.admin.peers import calls
+from kvstore.server.admin.peers.peer_api import PeerClient
+from kvstore.server.config.node import NodeConfig, Phase
+from kvstore.server.config.security import PROTECTIONS, flags_for, lacking, named
+from kvstore.server.meta.bootstrap import ASK_SECONDS
+from kvstore.server.meta.policy_cache import PolicyCache
+from kvstore.server.meta.replacement import Membership, other_addresses
 
 
 async def refuse_weaker_start(config: NodeConfig, own: Membership, policy_file: Path | None, peers: PeerClient) -> None:

@@ -11,14 +11,14 @@ from dataclasses import dataclass
 
 import msgspec
 
-from kvstore.admin.peer_api import PeerClient
 from kvstore.base.clock import Clock
-from kvstore.base.config import NodeConfig
 from kvstore.base.errors import DamagedRecord, StartRefused
 from kvstore.base.ids import random_id
-from kvstore.meta.replacement import Former, Membership, request_replacement
 from kvstore.node.components import MemberStore
 from kvstore.node.duplicates import refuse_lost_copy
+from kvstore.server.admin.peers.peer_api import PeerClient
+from kvstore.server.config.node import NodeConfig
+from kvstore.server.meta.replacement import Former, Membership, request_replacement
 from kvstore.storage.errors import DirectoryLost
 from kvstore.storage.lost_copies import COPIES_MAX
 

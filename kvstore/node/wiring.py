@@ -2,28 +2,28 @@
 
 from dataclasses import dataclass
 
-from kvstore.admin.merges import MergeAdmin
-from kvstore.base.memory import Memory
 from kvstore.node.components import NodeStores
 from kvstore.node.gossip import NodeGossip
 from kvstore.operations import Batch, Txn
 from kvstore.operations.snapshots import CheckCut, KeepHistory, RenewSnapshot, TakeCut, TakeMoment, TakeSnapshot
 from kvstore.operations.turns import TakeTurn
-from kvstore.placement.coordinator import Coordinator as NodeCoordinator
-from kvstore.placement.service import PlacementService
-from kvstore.router.shard_map import ShardMap
-from kvstore.service.commit.admission import CommitAdmission
-from kvstore.service.commit.coordinator import Coordinator
-from kvstore.service.commit.finisher import Finisher
-from kvstore.service.commit.resolver import Resolver
-from kvstore.service.commit.turn_queue import TurnQueue
-from kvstore.service.gate import Gate
-from kvstore.service.handlers import Handlers
-from kvstore.service.lease_sweeper import LeaseSweeper
-from kvstore.service.moments import Moments
-from kvstore.service.shards import Shards
-from kvstore.service.snapshots import Snapshots
-from kvstore.state.past_scan import limit_overlays
+from kvstore.server.admin.merges import MergeAdmin
+from kvstore.server.placement.coordinator import Coordinator as NodeCoordinator
+from kvstore.server.placement.service import PlacementService
+from kvstore.server.resources.memory import Memory
+from kvstore.server.router.shard_map import ShardMap
+from kvstore.server.service.commit.admission import CommitAdmission
+from kvstore.server.service.commit.coordinator import Coordinator
+from kvstore.server.service.commit.finisher import Finisher
+from kvstore.server.service.commit.resolver import Resolver
+from kvstore.server.service.commit.turn_queue import TurnQueue
+from kvstore.server.service.gate import Gate
+from kvstore.server.service.handlers import Handlers
+from kvstore.server.service.lease_sweeper import LeaseSweeper
+from kvstore.server.service.moments import Moments
+from kvstore.server.service.shards import Shards
+from kvstore.server.service.snapshots import Snapshots
+from kvstore.server.state.past_scan import limit_overlays
 
 
 @dataclass(frozen=True, slots=True)

@@ -2,7 +2,7 @@
 
 Read first: keys (what a client can request), traits (one row that describes each operation).
 docs/internals/protocol.md is the specification. A new operation needs a struct, a place in kinds, a row in traits, and
-code in state/ that executes it.
+code in server/state/ that executes it.
 
 Invariant: tags and field order are wire and disk formats. New fields go at the end and have a default.
 Invariant: `seq` is 0 inside a batch and when no session is used.

@@ -5,7 +5,7 @@ keys are those of recipes/partition.py, recipes/lock.py and runs/keys.py.
 
 Invariant: a new message or run passes only together with a write of someone who holds a claim.
 Invariant: nothing here is trusted. Any caller can imitate these writes, so what they add has a bound:
-           admin/overdraft.py for a quota, and replica/disk_limit.py for a disk.
+           server/quotas/overdraft.py for a quota, and server/replica/disk_limit.py for a disk.
 """
 
 import re

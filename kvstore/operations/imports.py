@@ -1,4 +1,4 @@
-"""The operation that copies an etcd cluster into an etcd keyspace. state/etcd_import.py executes it."""
+"""The operation that copies an etcd cluster into an etcd keyspace. server/state/etcd_import.py executes it."""
 
 from typing import Annotated, Literal
 

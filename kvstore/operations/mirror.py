@@ -1,6 +1,6 @@
 """The operation that makes a shard passive or active, and that writes an archive's cuts into a standby.
 
-state/mirror.py executes it. Only nodes send it, for an administrator's request to /v1/standby.
+server/state/mirror.py executes it. Only nodes send it, for an administrator's request to /v1/standby.
 """
 
 from typing import Annotated

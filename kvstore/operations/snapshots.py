@@ -4,7 +4,8 @@ Callers send TakeSnapshot or RenewSnapshot as a read, alone in its frame, and th
 then read with GetAt and ScanAt at the position's revisions.
 
 A *cut* is a snapshot for a backup or an archive. While its pin lasts, every change takes a revision, even that of a TTL
-or of the list of leases (state/change_log.py). Its position therefore also fixes those. Its pin yields (state/pins.py).
+or of the list of leases (server/state/change_log.py). Its position therefore also fixes those. Its pin yields
+(server/state/pins.py).
 """
 
 import re

@@ -5,8 +5,8 @@ import logging
 import math
 from collections.abc import Awaitable, Callable
 
-from kvstore.base.retries import doubling, retry
 from kvstore.client import Client, KVError
+from kvstore.system.retries import doubling, retry
 
 RETRY_SECONDS_MIN = 0.1
 RETRY_SECONDS_MAX = 3.0

@@ -3,7 +3,7 @@
 from collections.abc import Awaitable, Callable
 
 from kvstore.base.errors import Overloaded
-from kvstore.base.retries import retry
+from kvstore.system.retries import retry
 
 PATIENCE_SECONDS = 60.0  # how long to wait while the store refuses every request as overloaded
 

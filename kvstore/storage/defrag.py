@@ -19,9 +19,9 @@ from pathlib import Path
 
 import lmdb
 
-from kvstore.base.disk_space import floor_bytes
 from kvstore.base.errors import DiskFull, KVError, StartRefused, StorageFault, Unavailable
 from kvstore.base.limits import JOURNAL_BYTES_MAX, MIB
+from kvstore.storage.disk_space import floor_bytes
 from kvstore.storage.disk_watch import disk_space
 from kvstore.storage.errors import UNREADABLE, FileDamaged
 from kvstore.storage.file_check import damaged_records

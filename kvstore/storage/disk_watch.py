@@ -1,8 +1,8 @@
 """Detects a nearly full disk. The node polls before opening its stores and then every second.
 
-Below the floor (base/disk_space), writes are refused while deletes and configuration changes continue. If space keeps
-shrinking, the reserve file is deleted so that flushes and compactions can still run. When space returns, writes resume
-first and the reserve is then recreated.
+Below the floor (storage/disk_space), writes are refused while deletes and configuration changes continue. If space
+keeps shrinking, the reserve file is deleted so that flushes and compactions can still run. When space returns, writes
+resume first and the reserve is then recreated.
 
 Free pages inside the state file count as free space, so deleting keys helps even when the file cannot be rewritten.
 They count for at most half of the floor, because the log and large values may be unable to use them.
@@ -17,8 +17,8 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Protocol
 
-from kvstore.base.disk_space import floor_bytes, for_disk
 from kvstore.base.limits import DISK_RESERVE_BYTES, MIB
+from kvstore.storage.disk_space import floor_bytes, for_disk
 from kvstore.storage.syscalls import allocate
 from kvstore.system.presence import is_absent
 from kvstore.system.private_files import FILE_MODE

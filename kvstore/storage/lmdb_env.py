@@ -126,7 +126,7 @@ def sizes(environment: lmdb.Environment, folder: Path) -> dict[str, int]:
     used = (int(info["last_pgno"]) + 1) * int(environment.stat()["psize"])
     try:
         file_bytes = os.stat(folder / DATA_FILE).st_size
-    except FileNotFoundError:  # see host/file_watch
+    except FileNotFoundError:  # see server/multiraft/damage/file_watch
         file_bytes = used
     return {
         "file_bytes": file_bytes,

@@ -18,8 +18,8 @@ import secrets
 import time
 from pathlib import Path
 
-from kvstore.base.disk_space import counted_bytes
 from kvstore.storage.directory import LOST_PREFIX, OWN_FILES
+from kvstore.storage.disk_space import counted_bytes
 from kvstore.storage.disk_watch import RESERVE, disk_space
 from kvstore.storage.syscalls import sync_path
 from kvstore.system.presence import is_absent, is_mount_point

@@ -51,7 +51,7 @@ class NodeIdentity(msgspec.Struct, array_like=True, frozen=True):
 
 
 class Loss(msgspec.Struct, array_like=True, frozen=True):
-    """The entries of [since, until) are applied without this record (replica/losses.py)."""
+    """The entries of [since, until) are applied without this record (server/replica/losses.py)."""
 
     key: bytes  # full, with its plane
     size: int  # of its value, as far as it is known
@@ -225,7 +225,7 @@ class ShardImage(msgspec.Struct, frozen=True, array_like=True):
     applied_index: int
     applied_term: int
     conf_state: tuple[tuple[int, ...], tuple[int, ...], tuple[int, ...], tuple[int, ...], bool]
-    meta: bytes  # descriptor, revision, stamp, floor, ... (kvstore/state/shard_meta)
+    meta: bytes  # descriptor, revision, stamp, floor, ... (kvstore/server/state/shard_meta)
     data_bytes: int | None = None  # size of all flushed keys and values; None = stored in `meta`
     history: tuple[BlockRange, ...] = ()  # the history blocks that the shard needs
     ended_terms: tuple[tuple[int, int], ...] = ()  # the last (index, term) of the latest terms before `applied_term`

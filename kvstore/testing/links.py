@@ -11,10 +11,10 @@ from contextlib import suppress
 from typing import Any
 from weakref import WeakKeyDictionary
 
-from kvstore.base.config import NodeConfig
-from kvstore.gossip.endpoint import Endpoint, UdpEndpoint, bind_datagrams
 from kvstore.node import Node
-from kvstore.transport.peer_dialer import PeerDialer
+from kvstore.server.config.node import NodeConfig
+from kvstore.server.gossip.endpoint import Endpoint, UdpEndpoint, bind_datagrams
+from kvstore.server.transport.peer_dialer import PeerDialer
 
 Group = str | Iterable[str]
 

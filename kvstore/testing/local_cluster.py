@@ -22,12 +22,12 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any, Self
 
-from kvstore.base.config import ETCD_KEYSPACE, EtcdAddress, NodeConfig
 from kvstore.base.errors import KVError
 from kvstore.base.limits import MIB
 from kvstore.client import Client, SyncClient
 from kvstore.client.blocking.loop_thread import LoopThread
 from kvstore.node import Node
+from kvstore.server.config.node import ETCD_KEYSPACE, EtcdAddress, NodeConfig
 from kvstore.testing.links import Group, Links, PartitionableNode, check_node, sides_of
 from kvstore.testing.pause import Pause
 from kvstore.testing.polling import until

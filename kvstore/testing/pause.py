@@ -7,10 +7,10 @@ import asyncio
 from contextlib import ExitStack
 from typing import cast
 
-from kvstore.api.http.server import BoundedServer
-from kvstore.api.http.tls_site import TlsSite
 from kvstore.node import Node
 from kvstore.node.http import NodeHttp
+from kvstore.server.api.http.server import BoundedServer
+from kvstore.server.api.http.tls_site import TlsSite
 
 
 class _HeldInput(asyncio.Protocol):

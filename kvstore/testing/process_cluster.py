@@ -14,10 +14,10 @@ from typing import Any, Self
 
 import aiohttp
 
-from kvstore.base.config import ETCD_KEYSPACE
 from kvstore.client import Client
 from kvstore.client.credentials import Credentials
 from kvstore.client.network.tcp import ClosingConnector
+from kvstore.server.config.node import ETCD_KEYSPACE
 from kvstore.testing.polling import until
 from kvstore.testing.ports import free_port
 from kvstore.testing.secure import client_options

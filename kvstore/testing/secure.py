@@ -5,7 +5,7 @@ from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
-from kvstore.transport.certificates import make_ca, make_node
+from kvstore.server.transport.certificates import make_ca, make_node
 
 
 def secure_flags(folder: Path, hosts: Sequence[str] = ("127.0.0.1",)) -> list[str]:

@@ -231,13 +231,15 @@ HostDriver.on_messages = planted
 @pytest.mark.slow
 @on_the_stored_python
 def test_a_regression_in_another_checkout_fails_and_is_named(tmp_path, capsys):
-    driver = Path("kvstore/host/driver.py")
+    driver = Path("kvstore/server/multiraft/driver.py")
     (tmp_path / driver.parent).mkdir(parents=True)
-    for path in (ROOT / "raft", *ROOT.glob("kvstore/*"), *ROOT.glob("kvstore/host/*")):
-        if (name := path.relative_to(ROOT)) not in (driver, driver.parent) and name.name != "__pycache__":
+    for path in (ROOT / "raft", *(path for folder in driver.parents[:-1] for path in (ROOT / folder).iterdir())):
+        if (name := path.relative_to(ROOT)) not in (driver, *driver.parents) and name.name != "__pycache__":
             (tmp_path / name).symlink_to(path)
     (tmp_path / driver).write_text((ROOT / driver).read_text() + PLANTED)
     children = set(psutil.Process().children())
     assert main(["--checkout", str(tmp_path), "--only", "flushed get"]) == 1
-    assert re.search(r"^flushed get: rose.*\n.*%  kvstore/host/driver.py:planted$", capsys.readouterr().out, re.M)
+    assert re.search(
+        r"^flushed get: rose.*\n.*%  kvstore/server/multiraft/driver.py:planted$", capsys.readouterr().out, re.M
+    )
     assert set(psutil.Process().children()) <= children

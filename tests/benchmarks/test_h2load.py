@@ -5,7 +5,7 @@ import pytest
 from benchmarks import etcd, h2load
 from benchmarks.grpc_client import GrpcError, connect
 from benchmarks.subjects import etcd_api
-from kvstore.api.etcd import messages as pb
+from kvstore.server.api.etcd import messages as pb
 from kvstore.testing import LocalCluster
 
 pytestmark = [

@@ -14,7 +14,7 @@ from benchmarks.load import closed_loop, key_of, native_call, scattered_keys
 from benchmarks.run import Run
 from benchmarks.subjects.transactions import handovers
 from benchmarks.subjects.watches import Arrivals
-from kvstore.api.etcd import messages as pb
+from kvstore.server.api.etcd import messages as pb
 from kvstore.testing import LocalCluster
 from kvstore.testing.polling import until
 

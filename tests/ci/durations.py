@@ -15,7 +15,7 @@ DIVISIBLE = (
     "tests/jepsen/test_bugs.py",
     "tests/jepsen/test_sim_progress.py",
     "tests/jepsen/test_simulate.py",
-    "tests/placement/test_paper_cluster.py",
+    "tests/server/placement/test_paper_cluster.py",
     "tests/upgrade/",
 )
 """Files of long tests that share no fixture. Their tests may run on different workers, and in different shares."""

@@ -31,8 +31,8 @@ SIMULATIONS = ("tests/raft/", "tests/jepsen/test_bugs.py")
 
 SLOW_PARTS = {
     2: BUILDS + SIMULATIONS,
-    3: ("tests/api/", "tests/archive/", "tests/backup/", "tests/cli/", "tests/client/", "tests/crash/"),
-    4: ("tests/damage/", "tests/deploy/", "tests/etcd/", "tests/jepsen/"),
+    3: ("tests/backups/", "tests/cli/", "tests/client/", "tests/crash/", "tests/server/api/test_"),
+    4: ("tests/damage/", "tests/deploy/", "tests/jepsen/", "tests/server/api/etcd/"),
     5: ("tests/",),
 }
 """The slow tests of a file belong to the first part that matches it. Part 1 has the other tiers. Divide a part

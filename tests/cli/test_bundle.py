@@ -14,7 +14,7 @@ from kvstore.cli.deploy.description import Bundle, Host
 from kvstore.cli.deploy.host_folder import HostFolder, trust_in
 from kvstore.cli.deploy.node_settings import node_toml, parse_settings
 from kvstore.cli.deploy.systemd import InstallFailed
-from kvstore.transport.certificates import hosts_of, make_ca
+from kvstore.server.transport.certificates import hosts_of, make_ca
 from tests.cli.bundles import bundle, changed_by, files, offline, settings_of  # noqa: F401 - a fixture
 
 THREE = "--host n1=10.0.0.1,zone=a --host n2=10.0.0.2,zone=b --host n3=db3.example.com:7101,zone=c"

@@ -9,9 +9,9 @@ import pytest
 
 from kvstore.cli.deploy.host_copy import HostCopy
 from kvstore.cli.deploy.host_folder import HostFolder
-from kvstore.meta.policy import derive_secrets
 from kvstore.remote.rest import Rest
-from kvstore.transport.certificates import make_ca, make_node
+from kvstore.server.meta.policy import derive_secrets
+from kvstore.server.transport.certificates import make_ca, make_node
 from tests.cli.bundles import bundle, changed_by, files, offline, settings_of  # noqa: F401 - a fixture
 
 HOSTS = {"n1": "10.0.0.1", "n2": "10.0.0.2", "n3": "10.0.0.3"}

@@ -10,9 +10,9 @@ from typing import Any
 
 import pytest
 
-from kvstore.api.http.problems import problem_of
 from kvstore.base.errors import Conflict
 from kvstore.remote.failure import from_problem
+from kvstore.server.api.http.problems import problem_of
 from kvstore.testing import LocalCluster, ThreadedCluster
 from tests.cli.clusters import recording_server
 from tests.cli.conftest import Kvctl, endpoints_of, on_loop, three_nodes, wait_members

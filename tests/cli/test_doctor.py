@@ -1,7 +1,7 @@
 """Tests what kvctl top, doctor and explain report, for each simulated problem and for a real cluster.
 
-Simulated problems are events in the format of GET /v1/events, built by kvstore/api/dashboard/snapshot and each modified
-in one place.
+Simulated problems are events in the format of GET /v1/events, built by kvstore/server/api/dashboard/snapshot and each
+modified in one place.
 """
 
 import re
@@ -12,9 +12,6 @@ import msgspec
 import pytest
 
 from kvstore import __version__
-from kvstore.admin.health import state_of
-from kvstore.api.dashboard.standing import Trouble
-from kvstore.base.disk_space import DiskSpace
 from kvstore.base.health import Ailment, HealthRecord, Reason
 from kvstore.cli.diagnosis.doctor import diagnose
 from kvstore.cli.diagnosis.doctor_availability import leaders, quorums
@@ -22,12 +19,15 @@ from kvstore.cli.diagnosis.doctor_capacity import disk_space
 from kvstore.cli.diagnosis.evidence import BAD, REMARK, WARNING
 from kvstore.cli.diagnosis.explain import Explained, histograms, lines_of
 from kvstore.cli.diagnosis.observed import Feed
+from kvstore.server.admin.monitoring.health import state_of
+from kvstore.server.api.dashboard.standing import Trouble
+from kvstore.storage.disk_space import DiskSpace
 from kvstore.testing.polling import eventually
-from tests.api.fake_admin import OPERATOR
-from tests.api.sample_cluster import SampleCluster, busy
 from tests.cli.conftest import Kvctl, endpoints_of, three_nodes
 from tests.cli.doctor import OF_THE_PAST, SETTINGS, checks, evidence, meta_on, observe, send, shown
 from tests.cli.sample_documents import replica, status
+from tests.server.api.fake_admin import OPERATOR
+from tests.server.api.sample_cluster import SampleCluster, busy
 
 
 def test_nothing_is_wrong() -> None:

@@ -6,25 +6,25 @@ from collections import Counter
 import msgspec
 import pytest
 
-from kvstore.admin.replacement import ReplacementAdmin
-from kvstore.admin.status import NodeStatus
 from kvstore.base.damage import NO_SHARD
 from kvstore.base.verdict import judge
 from kvstore.cli.diagnosis import check
 from kvstore.cli.diagnosis import evidence as gathering
 from kvstore.cli.diagnosis.doctor import diagnose
 from kvstore.cli.diagnosis.evidence import BAD, REMARK, WARNING, Skipped
-from kvstore.meta.replacement import Verdict
-from kvstore.placement.coordinator import Coordinator
 from kvstore.runs.backlog import Backlog
+from kvstore.server.admin.members.replacement import ReplacementAdmin
+from kvstore.server.admin.monitoring.status import NodeStatus
+from kvstore.server.meta.replacement import Verdict
+from kvstore.server.placement.coordinator import Coordinator
 from kvstore.testing import LocalCluster
 from kvstore.testing.polling import until
-from tests.api.sample_cluster import SampleCluster
 from tests.cli.clusters import settled
 from tests.cli.conftest import Kvctl, endpoints_of, on_loop, three_nodes
 from tests.cli.doctor import checks, damage, evidence, meta_on, observe, row, shown
 from tests.cli.sample_documents import disk, replica, status
 from tests.node.members import QUICK, lose, replicated
+from tests.server.api.sample_cluster import SampleCluster
 
 
 def said(found, name):

@@ -7,13 +7,13 @@ import click
 import pytest
 import yaml
 
-from kvstore.admin.health import SAMPLE_SECONDS, Health
-from kvstore.base.metrics import Metrics
 from kvstore.cli.diagnosis.doctor import diagnose, summary
 from kvstore.cli.diagnosis.evidence import BAD, REMARK, WARNING, Skipped
-from tests.api.sample_cluster import SampleCluster
+from kvstore.server.admin.monitoring.health import SAMPLE_SECONDS, Health
+from kvstore.server.metrics import Metrics
 from tests.cli.doctor import THROTTLED, checks, damage, evidence, row
 from tests.cli.sample_documents import disk, replica, status
+from tests.server.api.sample_cluster import SampleCluster
 
 DAY = 86_400
 STANDBY = {"problem": None, "lag_limit_seconds": 300, "keyspaces": [{"name": "default", "lag_seconds": 301}]}

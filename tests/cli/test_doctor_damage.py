@@ -4,17 +4,17 @@ from dataclasses import replace
 
 import pytest
 
-from kvstore.api.dashboard.standing import Trouble
 from kvstore.base.damage import STATE_FILE, Repair
 from kvstore.base.damage_text import RECENT_MS, repair_text
 from kvstore.cli.diagnosis.check import is_only_damaged
 from kvstore.cli.diagnosis.doctor import diagnose
 from kvstore.cli.diagnosis.evidence import BAD, REMARK, WARNING
+from kvstore.server.api.dashboard.standing import Trouble
 from kvstore.testing.polling import eventually
-from tests.api.sample_cluster import SampleCluster
 from tests.cli.conftest import Kvctl, endpoints_of, on_loop, three_nodes
 from tests.cli.doctor import checks, damage, evidence, meta_on
 from tests.cli.sample_documents import disk, replica, status
+from tests.server.api.sample_cluster import SampleCluster
 
 
 def seen(*, nodes=3, down=(), at_ms=1_000, **disks):

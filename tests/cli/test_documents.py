@@ -7,18 +7,18 @@ import random
 import pytest
 from aiohttp import web
 
-from kvstore.admin import calls
 from kvstore.base import documents
 from kvstore.base.errors import Unavailable
 from kvstore.cli.diagnosis.doctor import diagnose
 from kvstore.remote import failure
 from kvstore.remote.failure import CommandFailed
 from kvstore.remote.rest import document_of
-from tests.api.fake_admin import OPERATOR
+from kvstore.server.admin.peers import calls
 from tests.cli.conftest import Kvctl
 from tests.cli.doctor import damage, evidence
 from tests.cli.sample_documents import disk, health, replica, status
-from tests.transport.listening import listen
+from tests.server.api.fake_admin import OPERATOR
+from tests.server.transport.listening import listen
 
 LATER = OPERATOR | {"state": "postponed", "priority": 3}
 

@@ -7,9 +7,9 @@ import pytest
 
 from kvstore.testing import ThreadedCluster
 from kvstore.testing.polling import eventually
-from tests.api.fake_admin import OPERATOR
 from tests.cli.clusters import recording_server
 from tests.cli.conftest import Kvctl, endpoints_of, on_loop, three_nodes
+from tests.server.api.fake_admin import OPERATOR
 
 ROOT = "root-token-of-the-test-cluster-0123456789"
 

@@ -6,8 +6,8 @@ import socket
 import pytest
 
 from jepsen.sim.loop import simulated
+from kvstore.backups.cluster.backup_scope import BackupScope
 from kvstore.remote import freeze_watch
-from kvstore.remote.backup_scope import BackupScope
 from kvstore.remote.freeze_watch import FreezeWatch
 from kvstore.remote.rest import Rest
 from kvstore.testing import LocalCluster

@@ -18,7 +18,7 @@ from kvstore.testing.polling import until
 from tests.cli.conftest import Kvctl
 from tests.cli.sample_documents import member, replica, routes, status
 from tests.node.members import QUICK, replicated
-from tests.transport.listening import listen
+from tests.server.transport.listening import listen
 
 NEVER = 3_600.0
 NAMES = ("n1", "n2", "n3")

@@ -2,11 +2,11 @@
 
 import pytest
 
-from kvstore.admin.tenant_usage import KEYSPACE_LEASES_MAX
-from kvstore.api.dashboard.keyspace_load import HEAVIEST_MAX, heaviest
 from kvstore.cli.diagnosis.doctor import WARNING, diagnose
-from tests.api.sample_cluster import SampleCluster, busy
+from kvstore.server.api.dashboard.keyspace_load import HEAVIEST_MAX, heaviest
+from kvstore.server.quotas.tenant_usage import KEYSPACE_LEASES_MAX
 from tests.cli.doctor import THROTTLED, checks, evidence, observe, row, shown
+from tests.server.api.sample_cluster import SampleCluster, busy
 
 
 def test_doctor_names_the_heaviest_keyspace_when_another_is_shedding():

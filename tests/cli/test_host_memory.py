@@ -10,7 +10,6 @@ from types import SimpleNamespace
 import pytest
 
 from jepsen.sim.loop import simulated
-from kvstore.base.config import NodeConfig
 from kvstore.base.errors import StartRefused
 from kvstore.base.limits import GIB, MIB
 from kvstore.cli.server import host_memory
@@ -18,7 +17,8 @@ from kvstore.cli.server.host_memory import available_bytes
 from kvstore.cli.server.settings import resolve
 from kvstore.cli.sizes import parse_size
 from kvstore.client import Put
-from kvstore.supervisor.host_plan import plan_host
+from kvstore.node.supervisor.host_plan import plan_host
+from kvstore.server.config.node import NodeConfig
 from kvstore.system import allocator
 from kvstore.testing.process_cluster import ProcessCluster
 

@@ -10,7 +10,7 @@ import pytest
 from kvstore.cli.records import encode_line
 from kvstore.cli.transfer.import_formats import HELD_RECORDS_MAX
 from kvstore.remote.failure import CommandFailed
-from tests.backup.programs import MAIN
+from tests.backups.backup.programs import MAIN
 from tests.cli.transfers import lines, read
 
 A, B, C = ({"key": key, "value": "1"} for key in "abc")

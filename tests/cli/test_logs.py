@@ -31,7 +31,7 @@ def sink(request: pytest.FixtureRequest) -> Iterator[Sink]:
     root.setLevel(level)
 
 
-log = logging.getLogger("kvstore.replica.host")
+log = logging.getLogger("kvstore.server.replica.apply")
 
 
 def test_level_node_logger_and_fields_are_on_the_line(sink: Sink) -> None:
@@ -42,13 +42,13 @@ def test_level_node_logger_and_fields_are_on_the_line(sink: Sink) -> None:
         parsed: dict[str, Any] = msgspec.json.decode(line)
         assert parsed.pop("time").endswith("Z")
         assert parsed == {
-            "level": "warning", "node": "n1", "logger": "kvstore.replica.host", "message": "became leader",
+            "level": "warning", "node": "n1", "logger": "kvstore.server.replica.apply", "message": "became leader",
             "shard": 2, "term": 3, "key": "\\xff", "names": {"a": 1},
         }  # fmt: skip
     else:
         stamp, _, rest = line.partition(" ")
         assert stamp.endswith("Z")
-        assert rest == "WARNING n1 replica.host: became leader shard=2 term=3 key=b'\\xff' names={'a': 1}"
+        assert rest == "WARNING n1 replica.apply: became leader shard=2 term=3 key=b'\\xff' names={'a': 1}"
 
 
 def test_a_message_can_not_forge_a_second_line(sink: Sink) -> None:

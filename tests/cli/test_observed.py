@@ -2,12 +2,12 @@
 
 import pytest
 
-from kvstore.api.dashboard.standing import Trouble
 from kvstore.cli.diagnosis.observed import _updates
 from kvstore.remote.failure import CommandFailed
 from kvstore.remote.rest import Rest
-from tests.api.sample_cluster import SampleCluster
+from kvstore.server.api.dashboard.standing import Trouble
 from tests.cli.doctor import observe
+from tests.server.api.sample_cluster import SampleCluster
 
 
 def test_without_a_majority_no_shard_has_a_leader_or_load() -> None:

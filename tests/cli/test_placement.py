@@ -3,10 +3,10 @@
 import asyncio
 from typing import Any
 
-from tests.api.fake_admin import SHARD
 from tests.cli.clusters import recording_server
 from tests.cli.conftest import Kvctl, endpoints_of, on_loop, three_nodes, wait_members
 from tests.cli.sample_documents import drain
+from tests.server.api.fake_admin import SHARD
 
 
 def test_settings_are_shown_changed_and_reset(ctl: Kvctl) -> None:

@@ -8,10 +8,10 @@ from pathlib import Path
 
 import pytest
 
-from kvstore.backup.destination import DestinationRefused
-from kvstore.backup.directory import BackupDirectory
+from kvstore.backups.backup.destination import DestinationRefused
+from kvstore.backups.backup.directory import BackupDirectory
 from kvstore.cli.main import KVCTL
-from tests.archive.samples import GOLDEN
+from tests.backups.archive.samples import GOLDEN
 from tests.cli.conftest import endpoints_of, three_nodes
 from tests.cli.dev_process import all_gone, dev
 from tests.cli.serve_process import WITHOUT_LINUX

@@ -11,12 +11,12 @@ import time
 import msgspec
 import pytest
 
+from kvstore.backups.rewind.plan import RewindPlan, Selection, State, Write, Writes, decide
+from kvstore.backups.rewind.run import Rewind
 from kvstore.base.errors import Compacted, Overloaded, Timeout, Unavailable
 from kvstore.cli.durations import parse_time
 from kvstore.client import Client
 from kvstore.recipes import Election, Lock, Queue
-from kvstore.rewind.plan import RewindPlan, Selection, State, Write, Writes, decide
-from kvstore.rewind.run import Rewind
 from kvstore.testing.polling import eventually
 from tests.cli import rewinds
 from tests.cli.conftest import Kvctl, endpoints_of

@@ -4,12 +4,12 @@ import time
 
 import pytest
 
-from kvstore.backup.encryption import Keys
-from kvstore.backup.location import open_store
-from kvstore.backup.store import EncryptedStore
+from kvstore.backups.backup.encryption import Keys
+from kvstore.backups.backup.location import open_store
+from kvstore.backups.backup.store import EncryptedStore
 from kvstore.base.times import format_ms
-from tests.archive.handmade import Handmade
-from tests.archive.s3_server import s3_server, s3_url  # noqa: F401
+from tests.backups.archive.handmade import Handmade
+from tests.backups.archive.s3_server import s3_server, s3_url  # noqa: F401
 from tests.cli.rewinds import contents, keyspace  # noqa: F401
 
 HOUR_MS = 3_600_000

@@ -7,13 +7,13 @@ import signal
 import aiohttp
 import pytest
 
-from kvstore.base.config import NodeConfig, Phase
 from kvstore.base.errors import StartRefused
 from kvstore.cli.server.root_token_file import read_root_tokens
 from kvstore.cli.server.settings import resolve
+from kvstore.server.config.node import NodeConfig, Phase
 from kvstore.testing.polling import until
 from kvstore.testing.process_cluster import ProcessCluster
-from tests.service.secured import bearer, token
+from tests.server.service.secured import bearer, token
 
 
 @pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "utf-16"])

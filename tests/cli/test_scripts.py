@@ -22,8 +22,8 @@ from kvstore.cli.records import readable
 from kvstore.cli.target import new_command_loop
 from kvstore.client import Client
 from kvstore.remote.rest import Rest
+from kvstore.server.transport.certificates import make_ca, make_node
 from kvstore.testing import ThreadedCluster
-from kvstore.transport.certificates import make_ca, make_node
 from tests.cli.conftest import Kvctl, endpoints_of, on_loop, three_nodes
 from tests.cli.terminal import CTRL_C, KVCTL, Terminal
 

@@ -8,10 +8,10 @@ from typing import Any
 import pytest
 
 from kvstore.client import Unauthenticated
-from kvstore.meta.policy import Credential, Grant, Policy, hash_token
+from kvstore.server.meta.policy import Credential, Grant, Policy, hash_token
+from kvstore.server.transport.certificates import make_ca, make_node
 from kvstore.testing import LocalCluster, ProcessCluster, ThreadedCluster
 from kvstore.testing.polling import eventually
-from kvstore.transport.certificates import make_ca, make_node
 from tests.cli.conftest import Kvctl
 
 pytestmark = pytest.mark.slow

@@ -13,8 +13,8 @@ import msgspec
 import pytest
 
 from kvstore.base.errors import StartRefused
-from kvstore.gossip.endpoint import bind_datagrams
 from kvstore.node.http import bind_address
+from kvstore.server.gossip.endpoint import bind_datagrams
 from kvstore.storage.os_limits import is_temporary
 from kvstore.testing.ports import free_port
 from tests.cli.serve_process import ENVIRONMENT, WAIT_SECONDS, running, serve
@@ -113,7 +113,7 @@ def test_log_lines_in_json(tmp_path: Path) -> None:
 FAKE_NODE = """
 import asyncio, os, signal, sys
 from types import SimpleNamespace
-from kvstore.base.memory import Memory
+from kvstore.server.resources.memory import Memory
 import kvstore.node
 
 class FakeNode:

@@ -6,9 +6,9 @@ from typing import Any
 
 import pytest
 
-from kvstore.base.config import NodeConfig, ReadMode
 from kvstore.base.errors import StartRefused
 from kvstore.cli.server.settings import SETTINGS, ServeSettings, resolve
+from kvstore.server.config.node import NodeConfig, ReadMode
 
 BASE = {"name": "n1", "data": "/d"}
 

@@ -5,11 +5,11 @@ import asyncio
 import msgspec
 import pytest
 
-from kvstore.admin.node_admin import NodeAdmin
-from kvstore.api.dashboard.snapshot import RateMeter
+from kvstore.server.admin.node_admin import NodeAdmin
+from kvstore.server.api.dashboard.snapshot import RateMeter
 from kvstore.testing import ThreadedCluster
-from tests.api.sample_cluster import SampleCluster, busy
 from tests.cli.conftest import Kvctl
+from tests.server.api.sample_cluster import SampleCluster, busy
 
 
 @pytest.mark.slow

@@ -14,9 +14,9 @@ import urllib.request
 import pytest
 
 from kvstore.base.clock import SystemClock
-from kvstore.base.metrics import Metrics
 from kvstore.client import SyncClient
-from kvstore.service.audit import AuditLog
+from kvstore.server.metrics import Metrics
+from kvstore.server.service.audit import AuditLog
 from kvstore.system import queued_output
 from kvstore.system.child_process import environment, tie_to_parent
 from kvstore.system.queued_output import BATCH_BYTES, QueuedOutput

@@ -13,13 +13,11 @@ from itertools import count, pairwise
 import pytest
 
 from jepsen.sim.loop import simulated
-from kvstore.base.config import NodeConfig
 from kvstore.base.limits import GIB
 from kvstore.client import Client
-from kvstore.storage.directory import holder
-from kvstore.supervisor import host_directory
-from kvstore.supervisor.host_link import DUMP_SIGNAL, SERVING, STARTING, STOPPING
-from kvstore.supervisor.supervisor import (
+from kvstore.node.supervisor import host_directory
+from kvstore.node.supervisor.host_link import DUMP_SIGNAL, SERVING, STARTING, STOPPING
+from kvstore.node.supervisor.supervisor import (
     HUNG_LOOKS,
     HUNG_START_LOOKS,
     STABLE_SECONDS,
@@ -28,11 +26,13 @@ from kvstore.supervisor.supervisor import (
     Supervisor,
     size_warnings,
 )
+from kvstore.server.config.node import NodeConfig
+from kvstore.storage.directory import holder
 from kvstore.system.child_process import activity, environment, tie_to_parent
-from kvstore.testing.checked_load import Load
 from kvstore.testing.polling import until
 from tests.cli.conftest import Kvctl
 from tests.cli.serve_process import two_free_ports
+from tests.crash.checked_load import Load
 from tests.deploy.fetch import get_text
 
 
@@ -357,7 +357,7 @@ async def test_three_hosts_keep_writing_through_a_dead_node_a_dead_host_and_a_dr
 
 HANG_ON_SIGNAL = """
 import asyncio, os, signal, sys, time
-from kvstore.supervisor import supervisor
+from kvstore.node.supervisor import supervisor
 from kvstore.node import Node
 supervisor.HUNG_LOOKS = supervisor.HUNG_START_LOOKS = 5
 def deadlock(*_):

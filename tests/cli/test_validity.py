@@ -8,7 +8,7 @@ import pytest
 
 from kvstore.cli.diagnosis.doctor_refusals import certificates
 from kvstore.cli.diagnosis.evidence import _own_certificate
-from kvstore.transport.certificates import make_ca, make_client, validity_of
+from kvstore.server.transport.certificates import make_ca, make_client, validity_of
 from tests.cli.conftest import Kvctl
 from tests.cli.doctor import evidence
 from tests.cli.sample_documents import status

@@ -9,7 +9,7 @@ from contextlib import contextmanager
 
 import pytest
 
-from tests.backup.programs import MAIN
+from tests.backups.backup.programs import MAIN
 
 
 def events(ctl, *arguments):

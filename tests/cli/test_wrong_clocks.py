@@ -6,18 +6,18 @@ import time
 import msgspec
 import pytest
 
-from kvstore.admin.store_time import RIGHT_MS
 from kvstore.base.clock import SystemClock
 from kvstore.base.ids import DEFAULT_SHARD
 from kvstore.cli.diagnosis.doctor import diagnose
 from kvstore.cli.diagnosis.evidence import BAD, WARNING
 from kvstore.recipes import Queue
+from kvstore.server.admin.store_time import RIGHT_MS
 from kvstore.testing.polling import eventually
-from tests.api.sample_cluster import SampleCluster
 from tests.cli.conftest import Kvctl, endpoints_of, on_loop, three_nodes
 from tests.cli.doctor import evidence
 from tests.cli.rewinds import moment
 from tests.cli.sample_documents import status
+from tests.server.api.sample_cluster import SampleCluster
 
 DAY_MS = 86_400_000
 

@@ -14,6 +14,7 @@ from enum import Enum, auto
 
 import msgspec
 
+from jepsen.memory.stores import MemoryStateStore
 from kvstore.base.errors import CODES, Code, Invalid, KVError
 from kvstore.base.limits import Limits
 from kvstore.base.shards import Route
@@ -30,11 +31,10 @@ from kvstore.operations import (
 )
 from kvstore.operations.snapshots import TakeMoment
 from kvstore.operations.turns import TakeTurn
-from kvstore.replica.routes import routes_of_keys
-from kvstore.state.apply import STALE_ROUTE
-from kvstore.state.command import Write
-from kvstore.state.shard import ShardState
-from kvstore.storage.memory import MemoryStateStore
+from kvstore.server.replica.routes import routes_of_keys
+from kvstore.server.state.apply import STALE_ROUTE
+from kvstore.server.state.command import Write
+from kvstore.server.state.shard import ShardState
 from kvstore.wire.stream import (
     HANDED_BACK,
     LINEARIZABLE,
@@ -54,7 +54,7 @@ from kvstore.wire.stream import (
     Writes,
     Written,
 )
-from tests.state.memory_shard import MemoryShard, memory_store, moment_of
+from tests.server.state.memory_shard import MemoryShard, memory_store, moment_of
 
 LOOK_SECONDS = 0.02  # how often a waiting GetRoutes checks for a change
 

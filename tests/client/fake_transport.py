@@ -11,7 +11,7 @@ from aiohttp.typedefs import Middleware
 
 from kvstore.client.connection import ConnectionLost
 from tests.client.fake_cluster import Cluster, Node, Peer
-from tests.transport.listening import listen
+from tests.server.transport.listening import listen
 
 LATENCY_SECONDS = 0.001
 

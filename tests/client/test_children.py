@@ -9,12 +9,12 @@ from urllib.parse import urlencode
 import msgpack
 import pytest
 
-from kvstore.api.rest.ranges import LISTING_SCANS_MAX
 from kvstore.base.limits import KEY_BYTES_MAX, SCAN_BYTES_MAX
 from kvstore.client import Folder, Forbidden, Invalid, SyncClient
 from kvstore.client.nesting import writes_allowed
+from kvstore.server.api.rest.ranges import LISTING_SCANS_MAX
 from tests.operations.folders import expected, names
-from tests.service.secured import secured, token
+from tests.server.service.secured import secured, token
 
 LONGEST = b"a/" + b"k" * (KEY_BYTES_MAX - 2)
 KEYS = [b"a", b"a/", b"a//", b"a/b::c", b"a/b/c", LONGEST, b"a0", "é→1".encode(), b"\xfe/\x00", b"\xff\xff", b"\xff/x"]

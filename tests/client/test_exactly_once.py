@@ -17,7 +17,6 @@ import pytest
 
 from jepsen.sim.loop import simulate
 from kvstore.base.errors import Code
-from kvstore.base.key_groups import is_legal_cut
 from kvstore.client import Client, Conflict, KVError
 from kvstore.client.dispatch import dispatcher
 from kvstore.client.dispatch.dispatcher import Dispatcher
@@ -25,6 +24,7 @@ from kvstore.client.dispatch.pending import UNSTAMPED, Pending
 from kvstore.client.network.link import Flight
 from kvstore.client.retry import final_error
 from kvstore.operations import Cas, Failure, Put
+from kvstore.server.state.key_groups import is_legal_cut
 from tests.client.fake_client import client_of
 from tests.client.fake_cluster import Act, Cluster, Delay, FailEach, Fault, Refuse
 

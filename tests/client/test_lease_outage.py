@@ -3,7 +3,7 @@
 import asyncio
 
 from kvstore.recipes import Registry
-from tests.service.watch_world import run
+from tests.server.service.watch_world import run
 
 
 async def outage(world, seconds):

@@ -9,13 +9,13 @@ import pytest
 from jepsen.sim.loop import simulated
 from kvstore.base.errors import Code
 from kvstore.client import Overloaded, RateLimited, Timeout, Unavailable
-from kvstore.meta.policy import Tenant
 from kvstore.operations import decode_mutations, decode_reads
 from kvstore.recipes import Queue
+from kvstore.server.meta.policy import Tenant
 from kvstore.wire.stream import Mutate
 from tests.client.fake_client import client_of
 from tests.client.fake_cluster import Act, Cluster, Refuse
-from tests.service.tenants import PUT, Edge
+from tests.server.service.tenants import PUT, Edge
 
 LIMITED = Refuse(Code.OVERLOADED, retry_after_ms=30_000, reason=RateLimited.reason)
 

@@ -25,7 +25,7 @@ from kvstore.operations import Failure
 from kvstore.wire.stream import Mutate
 from tests.client.fake_client import client_of
 from tests.client.fake_cluster import Act, Cluster, Delay, FailEach, Fault, Refuse
-from tests.state.machine import write
+from tests.server.state.machine import write
 
 
 def now() -> float:

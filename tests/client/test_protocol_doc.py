@@ -18,13 +18,13 @@ import pytest
 
 import kvstore.operations as ops
 import kvstore.wire.stream as frames
-from kvstore.api.stream.session import CloseCode
 from kvstore.base.errors import CODES
 from kvstore.base.limits import STREAM_PROTOCOL, Limits
 from kvstore.base.shards import ReplicaRole, Route
 from kvstore.operations import two_phase
 from kvstore.operations.etcd import NestedTxn
 from kvstore.operations.traits import PUBLIC
+from kvstore.server.api.stream.session import CloseCode
 from kvstore.testing import LocalCluster
 from tests.client.fake_cluster import Act, Cluster
 from tests.client.fake_transport import serve

@@ -15,8 +15,8 @@ from kvstore.base.errors import Timeout
 from kvstore.client import Client, Overloaded, Unavailable
 from kvstore.client.dispatch import dispatcher
 from kvstore.client.network.link import DIAL_PATIENCE_SECONDS
-from kvstore.router import relay
-from kvstore.router.forward import Forwarder
+from kvstore.server.router import relay
+from kvstore.server.router.forward import Forwarder
 from kvstore.testing import LocalCluster
 from kvstore.wire.stream import Mutate
 from tests.client.balancer import ENTRY, Balancer

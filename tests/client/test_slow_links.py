@@ -14,7 +14,7 @@ from kvstore.wire.channel import ChannelClosed
 from tests.client.fake_client import client_of
 from tests.client.fake_cluster import Cluster, Peer
 from tests.client.fake_watches import FakeWatches
-from tests.transport.slow_wire import slow_pair
+from tests.server.transport.slow_wire import slow_pair
 
 LARGE = bytes(800_000)
 RATE = 20_000  # the value takes 40 s

@@ -3,7 +3,7 @@
 import pytest
 
 from kvstore.base.errors import Unavailable
-from kvstore.replica import read_path
+from kvstore.server.replica import read_path
 from kvstore.testing import LocalCluster
 
 

@@ -9,7 +9,6 @@ import re
 
 import pytest
 
-from kvstore.api.http.connection import Connection
 from kvstore.base import loopback
 from kvstore.client import Client, SyncClient, TLSError, Unavailable
 from kvstore.client.blocking.blocking_stream import dial
@@ -17,6 +16,7 @@ from kvstore.client.connection import ConnectionLost, WebSocketConnector
 from kvstore.client.credentials import Credentials
 from kvstore.remote.failure import CommandFailed
 from kvstore.remote.rest import Rest
+from kvstore.server.api.http.connection import Connection
 from kvstore.testing import LocalCluster
 from tests.cli.conftest import Kvctl
 from tests.client.fake_cluster import Cluster

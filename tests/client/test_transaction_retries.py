@@ -15,7 +15,7 @@ from kvstore.wire.stream import LINEARIZABLE, Read
 from tests.client.fake_client import client_of
 from tests.client.fake_cluster import Act, FailEach, Shard
 from tests.client.transfers import transfer, two_shards
-from tests.service.watch_world import run
+from tests.server.service.watch_world import run
 
 
 @simulated

@@ -18,7 +18,7 @@ from kvstore.wire.stream import Mutate, Read
 from tests.client.fake_cluster import Act, Cluster, Node
 from tests.client.fake_transport import serve
 from tests.client.hosting import served_in_a_thread
-from tests.transport.listening import listen
+from tests.server.transport.listening import listen
 
 
 async def test_a_cluster_on_real_sockets() -> None:

@@ -11,9 +11,9 @@ import pytest
 
 from kvstore.base.errors import DiskFull, KVError
 from kvstore.base.limits import DISK_RESERVE_BYTES, MIB
-from kvstore.testing.checked_load import Load
 from kvstore.testing.polling import until
 from kvstore.testing.process_cluster import ProcessCluster
+from tests.crash.checked_load import Load
 from tests.crash.small_disk import small_disk
 
 DISK_BYTES = 4_096 * MIB  # sparse

@@ -10,10 +10,10 @@ from pathlib import Path
 
 import pytest
 
-from kvstore.host import campaigns
+from kvstore.server.multiraft import campaigns
 from kvstore.testing import LocalCluster
-from kvstore.testing.checked_load import Load
 from kvstore.testing.process_cluster import ProcessCluster
+from tests.crash.checked_load import Load
 
 WAIT_SECONDS = 30
 ELECTION_MS = 120_000
@@ -61,7 +61,7 @@ async def test_paused_leader_is_replaced_and_follows_when_it_wakes(tmp_path: Pat
 @pytest.mark.slow
 async def test_rolling_restart_shows_clients_no_error(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """SIGTERM: leaderships are handed over first, and no write fails."""
-    monkeypatch.setattr("kvstore.testing.checked_load.UNIQUE_SECONDS", WAIT_SECONDS)
+    monkeypatch.setattr("tests.crash.checked_load.UNIQUE_SECONDS", WAIT_SECONDS)
     async with ProcessCluster(tmp_path) as cluster, cluster.client() as kv, Load(kv, pause=0.01) as load:
         for name in ("n1", "n2", "n3"):
             assert await cluster[name].stop() == 0

@@ -15,11 +15,11 @@ from pathlib import Path
 import aiohttp
 import pytest
 
-from kvstore.gossip.authentication import PacketAuthenticator
-from kvstore.gossip.member import INCARNATIONS_PER_BOOT
-from kvstore.testing.checked_load import Load
+from kvstore.server.gossip.authentication import PacketAuthenticator
+from kvstore.server.gossip.member import INCARNATIONS_PER_BOOT
 from kvstore.testing.polling import until
 from kvstore.testing.process_cluster import ProcessCluster
+from tests.crash.checked_load import Load
 
 QUICK = ("--gossip-ms", "200")
 OLD, NEW = "the old secret, long enough", "the new secret, long enough"

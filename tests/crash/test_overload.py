@@ -1,7 +1,7 @@
 """Offers three real nodes ten times their capacity from open-loop clients.
 
-Goodput and latency depend on the machine: benchmarks/overload.py measures them, and tests/replica/test_admission.py
-checks admission control in virtual time.
+Goodput and latency depend on the machine: benchmarks/overload.py measures them, and
+tests/server/replica/test_admission.py checks admission control in virtual time.
 """
 
 from pathlib import Path

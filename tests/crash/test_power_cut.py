@@ -11,8 +11,8 @@ from pathlib import Path
 import pytest
 
 from kvstore.base.limits import MIB
-from kvstore.testing.checked_load import Load
 from kvstore.testing.process_cluster import ProcessCluster
+from tests.crash.checked_load import Load
 from tests.crash.small_disk import small_disk
 
 CUTS = 3

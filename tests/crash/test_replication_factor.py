@@ -10,9 +10,9 @@ from typing import Any
 
 import pytest
 
-from kvstore.testing.checked_load import Load
 from kvstore.testing.polling import until
 from kvstore.testing.process_cluster import ProcessCluster
+from tests.crash.checked_load import Load
 
 CUTS = ("count-2", "increments", "unique-1", "unique-2")
 

@@ -13,8 +13,8 @@ from pathlib import Path
 
 import pytest
 
-from kvstore.testing.checked_load import Load
 from kvstore.testing.process_cluster import ProcessCluster
+from tests.crash.checked_load import Load
 
 SEED = int(os.environ.get("CRASH_SEED", "1"))
 ROUNDS = int(os.environ.get("CRASH_ROUNDS", "5"))

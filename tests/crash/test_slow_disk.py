@@ -11,9 +11,9 @@ import pytest
 
 from jepsen.real import preload
 from jepsen.real.preload import Preload
-from kvstore.testing.checked_load import Load
 from kvstore.testing.polling import until
 from kvstore.testing.process_cluster import ProcessCluster
+from tests.crash.checked_load import Load
 
 SYNC_SECONDS = 8.0
 

@@ -12,12 +12,12 @@ import pytest
 
 from kvstore.base.limits import KIB
 from kvstore.client import Client
-from kvstore.host import flush
+from kvstore.server.multiraft import flush
+from kvstore.server.transport.peer_link import WebSocketTransport
 from kvstore.storage.state import chunks
 from kvstore.storage.state.snapshot_reader import LmdbSnapshot
 from kvstore.testing import LocalCluster
-from kvstore.testing.checked_load import Load
-from kvstore.transport.peer_link import WebSocketTransport
+from tests.crash.checked_load import Load
 from tests.crash.leaders import make_leader
 
 VALUE = b"v" * 1_000

@@ -2,10 +2,10 @@
 
 import pytest
 
-import tests.etcd.conftest  # noqa: F401  # configures grpcio before its import
+import tests.server.api.etcd.conftest  # noqa: F401  # configures grpcio before its import
 from tests.cli.conftest import wait_members
 from tests.damage.disks import SETTINGS, rest
-from tests.etcd.servers import EtcdCluster
+from tests.server.api.etcd.servers import EtcdCluster
 
 
 @pytest.fixture(scope="package")

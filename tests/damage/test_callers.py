@@ -11,7 +11,7 @@ from kvstore.base.position import Position
 from kvstore.base.resume_token import encode_token, origin_of
 from kvstore.client import SyncClient
 from tests.damage.disks import Damage, follower, in_record, marker, new_keyspace, rest, shard_of
-from tests.etcd.clients import GrpcClient
+from tests.server.api.etcd.clients import GrpcClient
 
 pytestmark = pytest.mark.slow
 

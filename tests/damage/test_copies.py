@@ -10,24 +10,24 @@ from threading import Event
 import pytest
 from msgspec.structs import replace
 
-from kvstore.api.rest.backup import BackupEndpoint, BackupRelay
-from kvstore.archive import merge
-from kvstore.archive.catalog import Archive, NotRestorable
-from kvstore.backup import manifest
-from kvstore.backup.files import open_backup
-from kvstore.backup.snapshots import BackupSnapshots
-from kvstore.backup.store import DirectoryStore
+from kvstore.backups.archive import merge
+from kvstore.backups.archive.catalog import Archive, NotRestorable
+from kvstore.backups.backup import manifest
+from kvstore.backups.backup.files import open_backup
+from kvstore.backups.backup.snapshots import BackupSnapshots
+from kvstore.backups.backup.store import DirectoryStore
 from kvstore.base.errors import NotFound
 from kvstore.remote.rest import Rest
 from kvstore.remote.shard_routes import parse_routes
+from kvstore.server.api.rest.backup import BackupEndpoint, BackupRelay
 from kvstore.testing import ThreadedCluster
 from kvstore.testing.polling import eventually
-from tests.archive.follower_process import follow  # noqa: F401
-from tests.backup.contents import records_of
+from tests.backups.archive.follower_process import follow  # noqa: F401
+from tests.backups.backup.contents import records_of
 from tests.cli.conftest import Kvctl, endpoints_of, on_loop, wait_members
 from tests.damage.disks import SETTINGS, Damage, flip, flush, follower, marker, new_keyspace, rest, shard_of
-from tests.etcd.clients import GrpcClient
-from tests.etcd.snapshot_files import save
+from tests.server.api.etcd.clients import GrpcClient
+from tests.server.api.etcd.snapshot_files import save
 
 pytestmark = pytest.mark.slow
 

@@ -14,7 +14,7 @@ from kvstore.testing.polling import until
 
 @pytest.fixture(autouse=True)
 def frequent_checks(monkeypatch):
-    monkeypatch.setattr("kvstore.host.file_watch.CHECK_SECONDS", 0.05)
+    monkeypatch.setattr("kvstore.server.multiraft.damage.file_watch.CHECK_SECONDS", 0.05)
 
 
 def swap(path):
@@ -62,7 +62,7 @@ async def test_a_node_whose_folder_is_gone_stops(folder):
 
 @pytest.mark.parametrize("folder", ["n1", "n1/log", "n1/state"])
 async def test_a_folder_that_was_swapped_in_is_refused_until_the_original_is_back(folder, monkeypatch):
-    monkeypatch.setattr("kvstore.host.file_watch.CHECK_SECONDS", 3_600)
+    monkeypatch.setattr("kvstore.server.multiraft.damage.file_watch.CHECK_SECONDS", 3_600)
     async with LocalCluster(nodes=1) as cluster, cluster.client(timeout=30) as kv:
         await kv.put("key", b"old")
         original = swap(cluster.folder / folder)

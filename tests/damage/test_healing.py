@@ -5,13 +5,13 @@ import urllib.error
 
 import pytest
 
-from kvstore.api.etcd.rpc import Status
 from kvstore.client import Compacted, OnlyCopyDamaged
+from kvstore.server.api.etcd.rpc import Status
 from kvstore.testing.polling import eventually
 from tests.cli.conftest import Kvctl
 from tests.damage.disks import SETTINGS, flip, flush, marker, rest, shard_of
-from tests.etcd.clients import GrpcClient, Refused
-from tests.etcd.servers import EtcdCluster
+from tests.server.api.etcd.clients import GrpcClient, Refused
+from tests.server.api.etcd.servers import EtcdCluster
 
 pytestmark = pytest.mark.slow
 

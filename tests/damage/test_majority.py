@@ -12,12 +12,12 @@ import pytest
 from kvstore.base.errors import Conflict, Invalid, NotLeader, StartRefused, Timeout, Unavailable
 from kvstore.base.health import Ailment
 from kvstore.base.limits import KIB
-from kvstore.placement.execution.replica_change import ReplicaChange
+from kvstore.server.placement.execution.replica_change import ReplicaChange
 from kvstore.storage.log.journaled_env import LeftInJournal
 from kvstore.testing import LocalCluster
 from kvstore.testing.polling import until
 from tests.damage.disks import FLAGS_AT, LEAF, SETTINGS, flip, is_flushed, leaves_with, marker
-from tests.host.reads import drop_messages
+from tests.server.multiraft.reads import drop_messages
 
 pytestmark = pytest.mark.slow
 

@@ -9,17 +9,17 @@ from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
-from kvstore.api.etcd.rpc import Status
 from kvstore.base.errors import KVError
 from kvstore.client import OnlyCopyDamaged
+from kvstore.server.api.etcd.rpc import Status
 from kvstore.storage.keys import DATA
 from kvstore.storage.planes import KEY_LEASES, LEASE_TIMERS, LEASES, TIMERS
 from kvstore.testing import LocalCluster
 from kvstore.testing.polling import until
 from tests.cli.conftest import Kvctl
 from tests.damage.disks import SETTINGS, flip, flush, is_flushed, marker, rest, shard_of
-from tests.etcd.clients import GrpcClient, Refused
-from tests.etcd.servers import EtcdCluster
+from tests.server.api.etcd.clients import GrpcClient, Refused
+from tests.server.api.etcd.servers import EtcdCluster
 
 pytestmark = pytest.mark.slow
 

@@ -4,7 +4,7 @@ import shutil
 
 import pytest
 
-from tests.archive.s3_server import ACCESS_KEY, SECRET_KEY, weed_command
+from tests.backups.archive.s3_server import ACCESS_KEY, SECRET_KEY, weed_command
 from tests.deploy.hosts import WORKSTATION
 
 BUCKET_URL = "http://10.77.0.5:8333"

@@ -7,7 +7,7 @@ from pathlib import Path
 
 from prometheus_client.metrics_core import Metric
 
-from kvstore.base.metrics import Metrics
+from kvstore.server.metrics import Metrics
 from kvstore.workflows.metrics import WorkerMetrics
 
 ROOT = Path(__file__).parent.parent.parent

@@ -42,7 +42,7 @@ root-token-file = "/etc/kvstore/token"
 """
 OWN_CERTIFICATE = """
 from pathlib import Path
-from kvstore.transport.certificates import make_ca, make_node
+from kvstore.server.transport.certificates import make_ca, make_node
 (ca := make_ca()).write(Path('/etc/kvstore'), 'ca')
 make_node(ca, 'solo', ['10.77.0.4']).write(Path('/etc/kvstore'), 'solo')
 """

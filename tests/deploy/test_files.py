@@ -16,9 +16,9 @@ import pytest
 from prometheus_client import generate_latest
 from prometheus_client.metrics_core import Metric
 
-from kvstore.api.dashboard.warn_levels import WARN
-from kvstore.base.metrics import Metrics
 from kvstore.client import Client
+from kvstore.server.api.dashboard.warn_levels import WARN
+from kvstore.server.metrics import Metrics
 from kvstore.workflows import Worker
 from tests.deploy.files import (
     ALERT_NAMES,
@@ -173,7 +173,7 @@ Workflow metrics come from `kvstore worker --metrics-listen HOST:PORT` instead. 
 their own, since the alert rules treat every target of the job `kvstore` as a node.
 A queue's consumer has [metrics of its own](queues.md#consumer-loop).
 `deploy/` has Grafana dashboards and [alert rules](alerts.md).
-`pytest tests/deploy --rewrite` generates this page from `kvstore/base/metrics.py` and `kvstore/workflows/metrics.py`.
+`pytest tests/deploy --rewrite` generates this page from `kvstore/server/metrics.py` and `kvstore/workflows/metrics.py`.
 
 | Name and labels | Type | Meaning |
 |---|---|---|"""

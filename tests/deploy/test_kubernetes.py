@@ -18,9 +18,9 @@ from pathlib import Path
 import pytest
 import yaml
 
+from kvstore.server.transport.certificates import make_ca, make_node
 from kvstore.testing.polling import eventually
 from kvstore.testing.ports import free_port
-from kvstore.transport.certificates import make_ca, make_node
 from tests.deploy.chart import MANIFEST, ROOT, ZONE, manual, needs, serving
 from tests.deploy.control_plane import PROGRAMS, ControlPlane, fetch
 from tests.deploy.local_pods import LocalPods, address_of

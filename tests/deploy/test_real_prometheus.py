@@ -26,16 +26,16 @@ from kvstore.base.errors import KVError
 from kvstore.base.shards import keyspace_prefix
 from kvstore.base.site import Following, SiteChange
 from kvstore.client import Client
-from kvstore.meta.archives import AGE_LIMIT_SECONDS_MIN, ArchiveReport, CutAge
 from kvstore.node.gauges import add_tls_gauge
+from kvstore.node.supervisor.host_link import RESTARTS
 from kvstore.operations import Found
-from kvstore.placement import large_groups
+from kvstore.server.meta.archives import AGE_LIMIT_SECONDS_MIN, ArchiveReport, CutAge
+from kvstore.server.placement import large_groups
+from kvstore.server.transport.certificates import make_ca, make_node
+from kvstore.server.transport.tls import NodeTls
 from kvstore.storage.disk_watch import DiskWatch
-from kvstore.supervisor.host_link import RESTARTS
 from kvstore.testing import LocalCluster
 from kvstore.testing.polling import until
-from kvstore.transport.certificates import make_ca, make_node
-from kvstore.transport.tls import NodeTls
 from tests.deploy.files import ALERT_NAMES, ALERTS, DASHBOARDS, DEPLOY, promtool
 from tests.deploy.prometheus import Prometheus, prometheus_missing
 
@@ -330,7 +330,7 @@ async def test_leaders_change_all_the_time(cluster: LocalCluster, prometheus: Pr
 async def test_more_comes_in_than_is_taken(cluster: LocalCluster, prometheus: Prometheus) -> None:
     """The limit of the memory table is lowered so that no write fits."""
     with pytest.MonkeyPatch.context() as patch, expect("KvstoreOverloaded", "KvstoreHeavyKeyspace"):
-        patch.setattr("kvstore.replica.environment.MEMTABLE_COMMANDS_MAX", -1)
+        patch.setattr("kvstore.server.replica.environment.MEMTABLE_COMMANDS_MAX", -1)
         await prometheus.wait_firing("KvstoreOverloaded", await cluster.leader())
         await prometheus.wait_firing("KvstoreHeavyKeyspace")
     await prometheus.wait_quiet("KvstoreOverloaded", "KvstoreHeavyKeyspace")

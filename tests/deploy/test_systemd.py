@@ -8,11 +8,11 @@ from string import Template
 
 import pytest
 
-from kvstore.base.security import PROTECTIONS, required_by
 from kvstore.cli.deploy.install import PURGED
 from kvstore.cli.main import kvctl
 from kvstore.cli.server.settings import SETTINGS, resolve
 from kvstore.remote import failure
+from kvstore.server.config.security import PROTECTIONS, required_by
 from kvstore.testing.secure import secure_flags
 
 ROOT = Path(__file__).parents[2]

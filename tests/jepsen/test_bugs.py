@@ -19,8 +19,8 @@ from jepsen.commands import jepsen
 from jepsen.damage.cluster import Program
 from jepsen.processors import pool
 from kvstore.base import limits
-from kvstore.host import flush
-from kvstore.state.shard import ShardState
+from kvstore.server.multiraft import flush
+from kvstore.server.state.shard import ShardState
 
 RENEW = "python -m jepsen bugs --stale --save --shrink-runs 0"
 MORE_SEEDS = 60
@@ -70,8 +70,8 @@ def test_every_bug_has_a_saved_seed() -> None:
 def test_patches_leave_nothing_behind() -> None:
     before = ShardState.load, ShardState.__dict__["apply_split"], flush.LOG_KEEP_BYTES
     edits = (
-        Edit("kvstore.state.shard:ShardState.load", "state.load_sessions(sessions)", "()"),
-        Edit("kvstore.state.shard:ShardState.apply_split", "child.dirty = True", "pass"),
+        Edit("kvstore.server.state.shard:ShardState.load", "state.load_sessions(sessions)", "()"),
+        Edit("kvstore.server.state.shard:ShardState.apply_split", "child.dirty = True", "pass"),
     )
     with edits[0].applied(), edits[1].applied(), Constant("kvstore.base.limits:LOG_KEEP_BYTES", 7).applied():
         assert ShardState.load != before[0]
@@ -81,7 +81,7 @@ def test_patches_leave_nothing_behind() -> None:
 
 
 def test_a_patch_of_code_that_has_moved_on_fails_loudly() -> None:
-    edit = Edit("kvstore.state.shard:ShardState.apply_split", "this is not there", "")
+    edit = Edit("kvstore.server.state.shard:ShardState.apply_split", "this is not there", "")
     with pytest.raises(StalePatch), edit.applied():
         pass
 

@@ -20,7 +20,7 @@ from jepsen.sim.plan import Plan
 from jepsen.sim.simulation import run_plan
 from jepsen.sim.workloads import SIMULATED
 from kvstore.base.ids import META_SHARD
-from kvstore.gossip import hint
+from kvstore.server.gossip import hint
 
 BRIEF = {"nodes": 3, "clients": 3, "rate": 15.0, "fault_seconds": 6.0}
 

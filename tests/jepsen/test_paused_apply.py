@@ -5,8 +5,8 @@ import asyncio
 import pytest
 
 from jepsen.bugs.bug import Store
-from kvstore.base.long_work import Calls, LongWork
-from kvstore.replica.proposals import Proposals
+from kvstore.server.replica.proposals import Proposals
+from kvstore.server.resources.long_work import Calls, LongWork
 
 WORLDS = [
     Store("register", ("transfer", "partition-leader", "restart"), {"read_mode": "index"}),
@@ -17,10 +17,10 @@ WORLDS = [
 
 def pause_every_entry(patch):
     """Virtual time does not pass during a step, so each slice is followed by a wait in which messages can arrive."""
-    patch.setattr("kvstore.replica.apply.LARGE_ENTRY_BYTES", -1)
-    patch.setattr("kvstore.replica.loading.FEW_KEYS", 0)
+    patch.setattr("kvstore.server.replica.apply.LARGE_ENTRY_BYTES", -1)
+    patch.setattr("kvstore.server.replica.loading.FEW_KEYS", 0)
     patch.setattr("kvstore.storage.state.store.PRELOAD_STEP_BYTES", 1)
-    patch.setattr("kvstore.base.long_work.SLICE_SECONDS_MAX", -1)
+    patch.setattr("kvstore.server.resources.long_work.SLICE_SECONDS_MAX", -1)
     patch.setattr(Calls, "is_free", False)
     patch.setattr(LongWork, "_gap", lambda self, _: asyncio.get_running_loop().call_later(0.004, self._round))
 

@@ -8,6 +8,7 @@ import random
 
 import pytest
 
+from jepsen.memory.environment import MemoryEnvironment
 from jepsen.sim.cluster import ADMIN_SECONDS_MAX, Forget, SimCluster, SimulationError, until
 from jepsen.sim.convergence import missing
 from jepsen.sim.faults import FAULTS, Attack
@@ -18,7 +19,6 @@ from kvstore.base.ids import DEFAULT_SHARD, META_SHARD
 from kvstore.client.connection import ConnectionLost
 from kvstore.storage import records
 from kvstore.storage.keys import COMMIT, DATA, INVENTORY, LogKind, image_key, log_key
-from kvstore.storage.memory_env import MemoryEnvironment
 from tests.jepsen.simulations import flushed, in_cluster, write
 
 

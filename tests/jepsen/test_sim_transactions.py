@@ -12,11 +12,11 @@ from jepsen.sim.faults import Attack
 from jepsen.sim.leftovers import leftover
 from kvstore.operations import Batch, Mutation, Result, Txn
 from kvstore.operations.two_phase import Decide
-from kvstore.state import exactly_once
-from kvstore.state.apply import Executor
-from kvstore.state.dispatch import dispatch
-from kvstore.state.recorder import Recorder
-from kvstore.state.sessions import Sessions
+from kvstore.server.state import exactly_once
+from kvstore.server.state.apply import Executor
+from kvstore.server.state.dispatch import dispatch
+from kvstore.server.state.recorder import Recorder
+from kvstore.server.state.sessions import Sessions
 from tests.jepsen.simulations import in_cluster, run_briefly
 
 
@@ -36,7 +36,7 @@ def test_most_commits_span_shards(monkeypatch: pytest.MonkeyPatch) -> None:
 
 def test_an_uncollected_commit_record_fails_the_run(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(simulation, "PROGRESS_SECONDS_MAX", 4.0)
-    with Edit("kvstore.state.participant:Participant.execute", "update(operation.id,", 'update(b"",').applied():
+    with Edit("kvstore.server.state.participant:Participant.execute", "update(operation.id,", 'update(b"",').applied():
         result = run_briefly(1, ("txn-bank",), (), fault_seconds=0.1)
     assert "a commit record remains" in result.problems[0]
 

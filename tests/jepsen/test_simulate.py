@@ -35,10 +35,10 @@ from jepsen.sim.simulation import Result, Simulation, run_plan
 from jepsen.sim.workloads import SIMULATED
 from kvstore.base.clock import SystemClock
 from kvstore.base.errors import Code
-from kvstore.host.driver import HostDriver
 from kvstore.operations import Failure
-from kvstore.replica.read_queue import Reads
-from kvstore.state.exactly_once import ExactlyOnce
+from kvstore.server.multiraft.driver import HostDriver
+from kvstore.server.replica.read_queue import Reads
+from kvstore.server.state.exactly_once import ExactlyOnce
 from kvstore.storage.errors import FileDamaged
 from raft import ReadState
 from tests.jepsen.simulations import run_briefly
@@ -90,7 +90,7 @@ def test_no_run_looks_at_the_clocks_of_the_machine(workload: str, monkeypatch: p
         pytest.fail("this clock is another one in each run")
 
     # It times calls for a metric, with a clock that it takes at its import. That must not be `look`, now or later.
-    importlib.import_module("kvstore.api.etcd.transport.grpc_server")
+    importlib.import_module("kvstore.server.api.etcd.transport.grpc_server")
     for clock in ("perf_counter", "monotonic", "monotonic_ns", "clock_gettime", "clock_gettime_ns", "time_ns"):
         monkeypatch.setattr(time, clock, look)
     monkeypatch.setattr(SystemClock, "perf", look)

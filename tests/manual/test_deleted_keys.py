@@ -6,11 +6,11 @@ import time
 
 import pytest
 
-from kvstore.archive.catalog import Archive, NotRestorable
-from kvstore.backup.location import open_store
+from kvstore.backups.archive.catalog import Archive, NotRestorable
+from kvstore.backups.backup.location import open_store
+from kvstore.server.transport.certificates import make_ca, make_node
 from kvstore.testing import ThreadedCluster
 from kvstore.testing.polling import eventually
-from kvstore.transport.certificates import make_ca, make_node
 from tests.manual.pages import BLOCK, PAGES
 from tests.manual.steps import surroundings
 

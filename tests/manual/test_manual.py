@@ -14,12 +14,12 @@ from docs.manual import client_reference, commands, configuration, http_referenc
 from docs.manual.__main__ import build
 from docs.manual.assemble import GENERATED, ROOT, assemble, rewrite_links
 from kvstore import client
-from kvstore.api.openapi import openapi_document
 from kvstore.base.errors import Code
 from kvstore.base.limits import Limits
 from kvstore.cli.main import kvctl
 from kvstore.cli.server.settings import SETTINGS
-from kvstore.meta.settings import NAMES
+from kvstore.server.api.openapi import openapi_document
+from kvstore.server.meta.settings import NAMES
 
 DOCS = ROOT / "docs"
 

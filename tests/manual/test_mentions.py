@@ -11,11 +11,11 @@ from prometheus_client import CollectorRegistry
 
 from docs.manual.assemble import ROOT
 from docs.manual.commands import commands
-from kvstore.api.openapi import openapi_document
 from kvstore.base.limits import Limits
 from kvstore.cli.main import kvctl, kvstore
 from kvstore.cli.server.settings import resolve
 from kvstore.recipes.consumer_metrics import ConsumerMetrics
+from kvstore.server.api.openapi import openapi_document
 from tests.deploy.files import sample_names
 from tests.manual.pages import PAGES
 

@@ -2,8 +2,8 @@
 
 from typing import Any
 
-from kvstore.gossip.member import MemberState
 from kvstore.node import Node
+from kvstore.server.gossip.member import MemberState
 from kvstore.testing import LocalCluster
 from kvstore.testing.polling import until
 from tests.node.serving import FAST

@@ -6,7 +6,7 @@ from typing import Any
 from kvstore.base.damage import LOG_FILE
 from kvstore.node import Node
 from kvstore.node.member_file import MemberFile
-from kvstore.replica.replica import Replica
+from kvstore.server.replica.replica import Replica
 from kvstore.testing import LocalCluster
 from tests.node.serving import FAST
 

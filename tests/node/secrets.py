@@ -1,9 +1,9 @@
 """Secret files, and whether a node accepts a secret."""
 
-from kvstore.admin import calls
-from kvstore.admin.peer_api import PeerClient
 from kvstore.base.clock import SystemClock
 from kvstore.base.errors import Unauthenticated
+from kvstore.server.admin.peers import calls
+from kvstore.server.admin.peers.peer_api import PeerClient
 
 SECRET = b"the-cluster-secret-0123"
 

@@ -7,8 +7,8 @@ from typing import Any
 
 import aiohttp
 
-from kvstore.base.config import NodeConfig
 from kvstore.node import Node
+from kvstore.server.config.node import NodeConfig
 from kvstore.testing import TEST_MAP_BYTES, FreePort, LocalCluster
 
 FAST: dict[str, Any] = {"election_ms": 300, "tick_ms": 20, "heartbeat_ms": 40}

@@ -6,7 +6,7 @@ from contextlib import ExitStack
 
 import uvloop
 
-from kvstore.base.config import split_address
+from kvstore.server.config.node import split_address
 from kvstore.testing import LocalCluster
 
 CONNECTIONS = 100

@@ -9,11 +9,11 @@ from jepsen.sim.http import connect
 from jepsen.sim.wire import SimConnector, dial
 from jepsen.workloads.base import EtcdAccess
 from jepsen.workloads.etcd_client import EtcdClient, EtcdWatcher
-from kvstore.admin import calls
 from kvstore.base.errors import Invalid, NotFound, Unavailable
 from kvstore.base.ids import DEFAULT_SHARD, META_SHARD
 from kvstore.client import Client
 from kvstore.recipes import Lock
+from kvstore.server.admin.peers import calls
 from kvstore.testing.polling import until
 from tests.node.simulated import simulated_nodes
 

@@ -10,11 +10,11 @@ from unittest.mock import AsyncMock
 
 import pytest
 
-from kvstore.admin.health import state_of
 from kvstore.base.errors import DiskFull, NotFound, NotLeader
 from kvstore.base.limits import GIB, KIB, MIB
-from kvstore.host.defrag import Defragmenter
-from kvstore.replica.apply import Applier
+from kvstore.server.admin.monitoring.health import state_of
+from kvstore.server.multiraft.defrag import Defragmenter
+from kvstore.server.replica.apply import Applier
 from kvstore.storage.defrag import DefragJob
 from kvstore.storage.disk_watch import DiskWatch
 from kvstore.storage.state.chunks import decode_chunk
@@ -47,7 +47,7 @@ async def test_deleting_keys_ends_disk_full(monkeypatch: pytest.MonkeyPatch, cop
     watch = partial(DiskWatch, space=lambda path: (capacity - lmdb_bytes(path), capacity))
     monkeypatch.setattr("kvstore.node.node.DiskWatch", watch)
     monkeypatch.setattr("kvstore.node.node.SPACE_POLL_SECONDS", 0.02)
-    monkeypatch.setattr("kvstore.host.defrag.CHECK_SECONDS", 0.05)
+    monkeypatch.setattr("kvstore.server.multiraft.defrag.CHECK_SECONDS", 0.05)
     monkeypatch.setattr("kvstore.storage.defrag.WASTE_BYTES_MIN", MIB)
     if not copy_fits:
         monkeypatch.setattr("kvstore.storage.defrag.disk_space", lambda _: (0, capacity))
@@ -100,7 +100,7 @@ class Disks:
         watch = partial(DiskWatch, space=lambda _: (GIB // 4 + self.room, GIB))
         monkeypatch.setattr("kvstore.node.node.DiskWatch", watch)
         monkeypatch.setattr("kvstore.node.node.SPACE_POLL_SECONDS", 0.01)
-        monkeypatch.setattr("kvstore.host.defrag.CHECK_SECONDS", 0.05)
+        monkeypatch.setattr("kvstore.server.multiraft.defrag.CHECK_SECONDS", 0.05)
         monkeypatch.setattr("kvstore.storage.defrag.WASTE_BYTES_MIN", MIB)
         check, defragment = Defragmenter._run_if_due, LmdbStateStore.defragment
 
@@ -159,7 +159,7 @@ async def test_a_filling_disk_is_defragmented_only_when_that_pays(monkeypatch: p
     async with LocalCluster(1, flush_interval_ms=50) as cluster, cluster.client() as client:
         await waste(cluster)
         with monkeypatch.context() as patch:
-            patch.setattr("kvstore.host.defrag.GAIN_FRACTION_MIN", 0)
+            patch.setattr("kvstore.server.multiraft.defrag.GAIN_FRACTION_MIN", 0)
             await disks.assert_no_run(cluster)  # the disk is not filling
         store = cluster.nodes["n1"].host.environment.state_store
         none = -store.sizes()["reclaimable_bytes"]  # only the free pages keep the disk from being full
@@ -227,7 +227,7 @@ async def long_copy(monkeypatch: pytest.MonkeyPatch, store: LmdbStateStore) -> A
 
 
 async def test_a_long_copy_is_no_slow_flush_until_it_holds_up_writes(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("kvstore.host.health.CHECK_MS", 50)
+    monkeypatch.setattr("kvstore.server.multiraft.health.monitor.CHECK_MS", 50)
     async with LocalCluster(1, flush_interval_ms=50) as cluster, cluster.client() as client:
         host = cluster.nodes["n1"].host
         environment = host.environment
@@ -235,7 +235,7 @@ async def test_a_long_copy_is_no_slow_flush_until_it_holds_up_writes(monkeypatch
             await client.put("k", "v")
             await until(lambda: host.flusher.in_flight)
             before = host.health._flushing_ms
-            monkeypatch.setattr("kvstore.host.health.STUCK_FLUSH_MS", before + 100)
+            monkeypatch.setattr("kvstore.server.multiraft.health.monitor.STUCK_FLUSH_MS", before + 100)
             await asyncio.sleep(0.5)
             assert "slow_flush" not in environment.health.record.ailments
             with monkeypatch.context() as patch:
@@ -306,8 +306,8 @@ async def test_a_node_gets_no_leaders_during_a_long_copy(monkeypatch: pytest.Mon
 
         await until(may_lead)
         monkeypatch.setattr(environment.state_store, "defragment", copy)
-        monkeypatch.setattr("kvstore.host.defrag._live_bytes", lambda _: 1 << 40)
-        monkeypatch.setattr("kvstore.host.health.PROBATION_MS_MIN", 100)
+        monkeypatch.setattr("kvstore.server.multiraft.defrag._live_bytes", lambda _: 1 << 40)
+        monkeypatch.setattr("kvstore.server.multiraft.health.monitor.PROBATION_MS_MIN", 100)
         running = asyncio.ensure_future(node.admin.defrag.local.defragment())
         await until(lambda: not may_lead())
         await asyncio.sleep(1.5)

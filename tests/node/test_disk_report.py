@@ -2,14 +2,14 @@
 
 import pytest
 
-from kvstore.admin.disk_report import overdue_seconds
-from kvstore.admin.event_log import EventLog, Kind, Level
 from kvstore.base.damage import LOG_FILE, NO_SHARD, STATE_FILE, Repair
 from kvstore.base.damage_text import RECENT_MS
 from kvstore.base.limits import GIB, MIB
+from kvstore.server.admin.monitoring.disk_report import overdue_seconds
+from kvstore.server.admin.monitoring.event_log import EventLog, Kind, Level
 from tests.cli.doctor import damage
 from tests.node.serving import running
-from tests.service.secured import secured
+from tests.server.service.secured import secured
 
 DETAIL = "the record b'tenant-secret' does not match its checksum"
 

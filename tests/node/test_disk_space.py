@@ -6,11 +6,11 @@ import sys
 
 import pytest
 
-from kvstore.api.dashboard.warn_levels import is_short_of_space
-from kvstore.base.disk_space import DiskSpace, counted_bytes, floor_bytes
 from kvstore.base.errors import DiskFull
 from kvstore.base.limits import GIB, MIB
 from kvstore.recipes import Queue
+from kvstore.server.api.dashboard.warn_levels import is_short_of_space
+from kvstore.storage.disk_space import DiskSpace, counted_bytes, floor_bytes
 from kvstore.testing.local_cluster import LocalCluster
 from kvstore.testing.polling import until
 
@@ -97,7 +97,7 @@ READER = "import lmdb, os, sys; txn = lmdb.open(sys.argv[1], readonly=True).begi
 
 @pytest.mark.medium
 async def test_the_readers_of_ended_processes_are_released(monkeypatch):
-    monkeypatch.setattr("kvstore.host.file_watch.CHECK_SECONDS", 0.02)
+    monkeypatch.setattr("kvstore.server.multiraft.damage.file_watch.CHECK_SECONDS", 0.02)
     async with LocalCluster(1) as cluster:
         environment = cluster.nodes["n1"].host.environment
         for store in (environment.log_store, environment.state_store):

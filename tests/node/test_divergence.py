@@ -7,15 +7,15 @@ import pytest
 from kvstore.base.ids import DEFAULT_SHARD
 from kvstore.node import replacement
 from kvstore.node.member_file import MemberFile
-from kvstore.recovery.carry_out import carry_out
-from kvstore.recovery.plan import make_plan
-from kvstore.recovery.survey import stopped_node
+from kvstore.server.recovery.carry_out import carry_out
+from kvstore.server.recovery.plan import make_plan
+from kvstore.server.recovery.survey import stopped_node
 from kvstore.storage import lost_copies
 from kvstore.storage.errors import FileDamaged
 from kvstore.testing import LocalCluster
 from kvstore.testing.polling import until
 from tests.node.members import QUICK, node_id, replicated
-from tests.recovery.contents import look_at
+from tests.server.recovery.contents import look_at
 
 pytestmark = pytest.mark.slow
 ABANDONED = b"acknowledged, and only in the newest copy"

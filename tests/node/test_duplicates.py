@@ -11,14 +11,14 @@ from typing import Any
 
 import pytest
 
-from kvstore.admin import duplicates as reports
-from kvstore.admin.peer_api import PeerClient
-from kvstore.base.config import split_address
 from kvstore.base.damage import LOG_FILE
 from kvstore.base.errors import StartedTooEarly, StartRefused
 from kvstore.base.ids import META_SHARD
 from kvstore.node import Node, duplicates
 from kvstore.node.member_file import COPY
+from kvstore.server.admin.members import duplicates as reports
+from kvstore.server.admin.peers.peer_api import PeerClient
+from kvstore.server.config.node import split_address
 from kvstore.testing import LocalCluster
 from kvstore.testing.polling import until
 from kvstore.testing.ports import free_port

@@ -15,8 +15,8 @@ from typing import Any
 import pytest
 
 from kvstore.base.errors import StartRefused
-from kvstore.host.lifecycle import Lifecycle
 from kvstore.node import Node
+from kvstore.server.multiraft.lifecycle import Lifecycle
 from kvstore.testing import LocalCluster, ThreadedCluster
 from kvstore.testing.polling import until
 from tests.node.serving import FAST, running, url

@@ -8,9 +8,9 @@ from types import SimpleNamespace
 
 import pytest
 
-from kvstore.base.config import NodeConfig
 from kvstore.base.errors import StartedTooEarly, StartRefused
-from kvstore.meta.first_start import default_file, founding_obstacle
+from kvstore.server.config.node import NodeConfig
+from kvstore.server.meta.first_start import default_file, founding_obstacle
 from kvstore.system.child_process import NO_FIRST_START_FILE
 from kvstore.testing import LocalCluster
 from kvstore.testing.polling import until

@@ -30,7 +30,7 @@ async def needed_by(cluster, name, shards):
 
 
 async def test_no_node_may_stop_on_account_of_a_replica_that_stores_entries_but_applies_none(monkeypatch):
-    monkeypatch.setattr("kvstore.host.following.PATIENCE_MS", 500)
+    monkeypatch.setattr("kvstore.server.multiraft.health.lag.PATIENCE_MS", 500)
     async with LocalCluster(nodes=3, **QUICK) as cluster, cluster.client() as kv:
         await replicated(cluster)
         await cluster.nodes["n1"].admin.placement.set_settings({"rebalance": False})
@@ -47,8 +47,8 @@ async def test_no_node_may_stop_on_account_of_a_replica_that_stores_entries_but_
     "lost", [{MessageType.APPEND}, {MessageType.APPEND_REPLY}, set(MessageType)], ids=["appends", "replies", "all"]
 )
 async def test_a_replica_that_loses_messages_is_named_until_it_follows_again(monkeypatch, lost):
-    monkeypatch.setattr("kvstore.host.following.PATIENCE_MS", 500)
-    monkeypatch.setattr("kvstore.admin.observation.LOOK_SECONDS", 0.2)
+    monkeypatch.setattr("kvstore.server.multiraft.health.lag.PATIENCE_MS", 500)
+    monkeypatch.setattr("kvstore.server.admin.monitoring.observation.LOOK_SECONDS", 0.2)
     async with LocalCluster(nodes=3, **QUICK) as cluster, cluster.client() as kv:
         await replicated(cluster)
         leader = await cluster.leader()

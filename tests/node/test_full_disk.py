@@ -7,9 +7,9 @@ import asyncio
 import shutil
 from pathlib import Path
 
-from kvstore.base.config import NodeConfig
 from kvstore.base.limits import KIB, MIB
 from kvstore.node import Node
+from kvstore.server.config.node import NodeConfig
 from kvstore.storage.directory import DataDirectory
 from kvstore.storage.disk_watch import RESERVE
 from kvstore.storage.log.store import LmdbLogStore

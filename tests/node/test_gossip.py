@@ -11,21 +11,21 @@ from typing import Any
 
 import pytest
 
-from kvstore.base.config import NodeConfig
 from kvstore.base.errors import StartRefused
-from kvstore.gossip.events import MemberChanged
-from kvstore.gossip.member import INCARNATIONS_PER_BOOT, Member
-from kvstore.host.driver import HostDriver
 from kvstore.node import Node
-from kvstore.replica.environment import NodeAddress
+from kvstore.server.config.node import NodeConfig
+from kvstore.server.gossip.events import MemberChanged
+from kvstore.server.gossip.member import INCARNATIONS_PER_BOOT, Member
+from kvstore.server.multiraft.driver import HostDriver
+from kvstore.server.replica.environment import NodeAddress
+from kvstore.server.transport.peer_link import WebSocketTransport
 from kvstore.storage import records
 from kvstore.storage.protocol import NodeIdentity
 from kvstore.testing import TEST_MAP_BYTES, FreePort, LocalCluster
 from kvstore.testing.polling import until
-from kvstore.transport.peer_link import WebSocketTransport
-from tests.gossip.rig import bind_both
 from tests.node.gossip import ALIVE, DEAD, LEFT, QUICK, all_alive, states
 from tests.node.restart_load import Load
+from tests.server.gossip.rig import bind_both
 
 OLD, NEW = b"the old secret, long enough", b"the new secret, long enough"
 OLD_IDENTITY = (

@@ -40,5 +40,7 @@ async def test_a_cluster_at_rest_sleeps_and_wakes() -> None:
         victim = await cluster.leader()
         await cluster.kill(victim)
         await kv.put(b"k", b"2")
-        assert await cluster.leader() != victim  # tests/host/test_hibernation.py bounds the delay, on virtual time
+        assert (
+            await cluster.leader() != victim
+        )  # tests/server/multiraft/test_hibernation.py bounds the delay, on virtual time
         await rest(cluster)  # the dead node does not prevent hibernation

@@ -2,8 +2,8 @@
 
 import pytest
 
-from tests.api.fake_watch import next_event
 from tests.node import rest_client
+from tests.server.api.fake_watch import next_event
 
 rest = rest_client.rest
 

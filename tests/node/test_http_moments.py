@@ -49,7 +49,7 @@ async def test_a_cursor_keeps_its_moment_across_shards(rest, options):
 
 async def test_every_page_says_so_if_the_moment_is_not_kept(rest, monkeypatch):
     await put(rest, "old", "w/a", "w/b", "w/y", "w/z")
-    monkeypatch.setattr("kvstore.api.rest.cursors.MOMENT_BYTES_MAX", 1)  # as with very many shards
+    monkeypatch.setattr("kvstore.server.api.rest.cursors.MOMENT_BYTES_MAX", 1)  # as with very many shards
     assert await listed(rest, "prefix=w/") == (["old"] * 4, {False})
     assert await listed(rest, "prefix=w/&delimiter=/&limit=3") == (["old"] * 4, {False})
     assert await listed(rest, "prefix=w/&delimiter=/") == (["old"] * 4, {True})

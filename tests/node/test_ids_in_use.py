@@ -3,8 +3,8 @@
 import pytest
 
 from kvstore.base.ids import META_SHARD
-from kvstore.meta import keyspaces, shard_ids
 from kvstore.operations import Batch, Delete
+from kvstore.server.meta import keyspaces, shard_ids
 from kvstore.testing import LocalCluster
 from kvstore.testing.polling import until
 from tests.node.keyspaces import create

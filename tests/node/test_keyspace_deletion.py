@@ -5,15 +5,15 @@ from pathlib import Path
 import pytest
 from msgspec.structs import replace
 
-from kvstore.admin import calls
 from kvstore.base.errors import NotFound, Unavailable
 from kvstore.base.ids import META_SHARD
 from kvstore.base.shards import keyspace_range
-from kvstore.meta.policy import Credential, Grant, Policy, Tenant
-from kvstore.meta.policy_cache import PolicyCache
-from kvstore.recovery.carry_out import carry_out
-from kvstore.recovery.plan import make_plan
-from kvstore.recovery.survey import stopped_node, survey
+from kvstore.server.admin.peers import calls
+from kvstore.server.meta.policy import Credential, Grant, Policy, Tenant
+from kvstore.server.meta.policy_cache import PolicyCache
+from kvstore.server.recovery.carry_out import carry_out
+from kvstore.server.recovery.plan import make_plan
+from kvstore.server.recovery.survey import stopped_node, survey
 from kvstore.testing import LocalCluster
 from tests.node.keyspaces import admin_of, create, rows_of
 from tests.node.serving import running, url

@@ -2,7 +2,7 @@
 
 import pytest
 
-from kvstore.admin.tenant_usage import LEASE_BYTES, Ledger, Report, ShardSize, Smoother, Usage
+from kvstore.server.quotas.tenant_usage import LEASE_BYTES, Ledger, Report, ShardSize, Smoother, Usage
 from tests.node.serving import running, url
 
 

@@ -8,7 +8,7 @@ import pytest
 
 from kvstore.base.errors import Conflict, Invalid, NotFound, NotLeader, StartRefused, Unavailable
 from kvstore.base.ids import META_SHARD
-from kvstore.router.router import ShardRouter
+from kvstore.server.router.router import ShardRouter
 from kvstore.testing import LocalCluster
 from kvstore.wire.stream import Mutate, Read, Refused, Results
 from tests.node.members import QUICK, _all_known, _replicas
@@ -355,8 +355,8 @@ async def test_of_two_nodes_with_one_shard_the_second_is_removed_when_the_first_
 
 async def test_a_removal_waits_until_the_driver_knows_the_shards_of_the_node(monkeypatch: pytest.MonkeyPatch) -> None:
     """All nodes have reported, but as if none led a shard yet."""
-    monkeypatch.setattr("kvstore.placement.driver.WARM_UP_SECONDS", 3_600)
-    monkeypatch.setattr("kvstore.placement.driver.PlacementDriver._observe_shard", lambda *_: None)
+    monkeypatch.setattr("kvstore.server.placement.driver.WARM_UP_SECONDS", 3_600)
+    monkeypatch.setattr("kvstore.server.placement.driver.PlacementDriver._observe_shard", lambda *_: None)
     async with LocalCluster(nodes=3, **QUICK) as cluster:
         await _all_alive(cluster)
         leader = await cluster.leader(META_SHARD)

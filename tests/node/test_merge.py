@@ -10,8 +10,8 @@ from typing import Any
 import aiohttp
 import pytest
 
-from kvstore.admin import merges as merge_admin
 from kvstore.client import Client
+from kvstore.server.admin import merges as merge_admin
 from kvstore.testing import LocalCluster
 from tests.node.serving import running, url
 from tests.node.split_load import KEYS, WRITERS, Load, _holds, key_of

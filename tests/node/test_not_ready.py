@@ -8,12 +8,12 @@ from contextlib import asynccontextmanager
 import aiohttp
 import pytest
 
-from kvstore.base.config import NodeConfig
 from kvstore.cli.diagnosis import observed
 from kvstore.client import Client
 from kvstore.node import Node
 from kvstore.remote.failure import CommandFailed
 from kvstore.remote.rest import Report, Rest
+from kvstore.server.config.node import NodeConfig
 from kvstore.storage.log import journaled_env
 from kvstore.testing.local_cluster import TEST_MAP_BYTES, FreePort
 from kvstore.testing.polling import until
@@ -194,8 +194,8 @@ async def test_a_node_serves_while_its_policy_waits_for_the_disk(monkeypatch):
     async with running(nodes=1, root_tokens=(ROOT,)) as (cluster, http):
         cache, disk, saved = cluster.nodes["n1"].admin.policy.cache, threading.Event(), []
         monkeypatch.setattr(cache, "_save", lambda policy: disk.wait(60) and saved.append(policy))
-        monkeypatch.setattr("kvstore.admin.policy.NOTIFY_SECONDS", 0.05)
-        monkeypatch.setattr("kvstore.admin.policy.CONFIRMED_MS", 0)
+        monkeypatch.setattr("kvstore.server.admin.policy.NOTIFY_SECONDS", 0.05)
+        monkeypatch.setattr("kvstore.server.admin.policy.CONFIRMED_MS", 0)
         try:
             for name in "ab":
                 body = {"name": name, "role": "monitor"}

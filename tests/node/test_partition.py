@@ -11,11 +11,11 @@ import aiohttp
 import pytest
 
 from kvstore.base.errors import Unavailable
-from kvstore.gossip.leader_hints import LeaderHints
-from kvstore.host.driver import HostDriver
-from kvstore.replica.apply import Applier
+from kvstore.server.gossip.leader_hints import LeaderHints
+from kvstore.server.multiraft.driver import HostDriver
+from kvstore.server.replica.apply import Applier
+from kvstore.server.transport.protocol import GroupMessage
 from kvstore.testing import LocalCluster
-from kvstore.transport.protocol import GroupMessage
 from tests.node.serving import FAST, running, url
 
 
@@ -45,7 +45,7 @@ async def _problem(request: Any) -> tuple[str, str]:
 def no_default_deadline(monkeypatch: pytest.MonkeyPatch) -> None:
     """Only a request's own timeout_ms can end it: a node that ignored it would hang the test."""
     for module in ("arguments", "fast_path"):
-        monkeypatch.setattr(f"kvstore.api.rest.{module}.DEADLINE_MS_DEFAULT", 3_600_000)
+        monkeypatch.setattr(f"kvstore.server.api.rest.{module}.DEADLINE_MS_DEFAULT", 3_600_000)
 
 
 @pytest.mark.usefixtures("no_default_deadline")

@@ -12,10 +12,10 @@ from kvstore.base.errors import Invalid, KVError, NotFound
 from kvstore.base.ids import META_SHARD
 from kvstore.base.limits import SNAPSHOT_BYTES_PER_SECOND
 from kvstore.client import Client
-from kvstore.placement.history import History
-from kvstore.placement.reports import NodeReport, ShardReport, pack
+from kvstore.server.placement.history import History
+from kvstore.server.placement.reports import NodeReport, ShardReport, pack
+from kvstore.server.transport.peer_link import WebSocketTransport
 from kvstore.testing import LocalCluster
-from kvstore.transport.peer_link import WebSocketTransport
 
 
 @contextlib.asynccontextmanager

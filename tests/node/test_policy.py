@@ -2,8 +2,8 @@
 
 from msgspec.structs import replace
 
-from kvstore.meta.policy import Credential, Policy, Tenant
-from kvstore.meta.policy_cache import PolicyCache
+from kvstore.server.meta.policy import Credential, Policy, Tenant
+from kvstore.server.meta.policy_cache import PolicyCache
 from tests.node.serving import running
 
 CREDENTIALS = {"app": Credential("app", token_hash=b"hash")}

@@ -5,13 +5,13 @@ import socket
 
 import pytest
 
-from kvstore.api.routes import ROUTES
 from kvstore.base import documents
-from kvstore.base.config import Phase
 from kvstore.client import Client
 from kvstore.client.blocking.blocking_stream import dial
 from kvstore.client.credentials import Credentials
 from kvstore.remote.rest import Rest
+from kvstore.server.api.routes import ROUTES
+from kvstore.server.config.node import Phase
 from kvstore.testing import LocalCluster
 from tests.tls.conftest import Pki
 from tests.tls.requests import call

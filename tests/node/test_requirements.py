@@ -8,10 +8,10 @@ import msgspec
 import pytest
 
 from kvstore.base.clock import SystemClock
-from kvstore.base.config import Phase
 from kvstore.base.errors import StartRefused
 from kvstore.base.policy_document import NewCredential
 from kvstore.node.member_file import MemberFile
+from kvstore.server.config.node import Phase
 from kvstore.testing import LocalCluster
 from tests.cli.conftest import Kvctl
 from tests.node.gossip import QUICK, all_alive

@@ -2,8 +2,8 @@
 
 import msgspec
 
-from kvstore.admin.observation import Tally
-from kvstore.placement.reports import Reporter
+from kvstore.server.admin.monitoring.observation import Tally
+from kvstore.server.placement.reports import Reporter
 from tests.node.serving import running, url
 
 

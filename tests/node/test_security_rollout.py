@@ -6,11 +6,11 @@ from typing import Any
 
 import pytest
 
-from kvstore.base.config import Phase
 from kvstore.base.errors import Unauthenticated
 from kvstore.client import Client
+from kvstore.server.config.node import Phase
 from kvstore.testing import LocalCluster
-from kvstore.testing.checked_load import Load
+from tests.crash.checked_load import Load
 from tests.node.gossip import QUICK, all_alive
 from tests.tls.conftest import Pki
 
@@ -21,7 +21,7 @@ ROOT_TOKEN = "the-root-token-0123456789"
 async def test_an_open_cluster_is_secured_without_a_failed_request(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("kvstore.testing.checked_load.UNIQUE_SECONDS", 20.0)
+    monkeypatch.setattr("tests.crash.checked_load.UNIQUE_SECONDS", 20.0)
     pki = Pki(tmp_path)
     # Each stage has its own client, since applications switch to TLS and then to a token.
     stages: list[list[dict[str, Any]]] = [

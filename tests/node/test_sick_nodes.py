@@ -11,9 +11,9 @@ import pytest
 from jepsen.sim import sync_client
 from kvstore.base.errors import Conflict, KVError, NotFound, Unavailable
 from kvstore.base.ids import DEFAULT_SHARD, META_SHARD
-from kvstore.host.driver import HostDriver
-from kvstore.host.health import HealthMonitor
-from kvstore.placement.driver import PlacementDriver
+from kvstore.server.multiraft.driver import HostDriver
+from kvstore.server.multiraft.health.monitor import HealthMonitor
+from kvstore.server.placement.driver import PlacementDriver
 from kvstore.testing.polling import until
 from tests.node.simulated import HOUR_MS, simulated_nodes
 

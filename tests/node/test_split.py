@@ -12,7 +12,7 @@ from typing import Any
 import aiohttp
 import pytest
 
-from kvstore.placement import large_groups
+from kvstore.server.placement import large_groups
 from kvstore.testing import LocalCluster
 from tests.node.serving import running, url
 from tests.node.split_load import KEYS, WRITERS, Load, _holds, ask, key_of

@@ -8,11 +8,11 @@ import pytest
 from jepsen.sim import machine
 from kvstore.base.ids import DEFAULT_SHARD
 from kvstore.client import KVError
-from kvstore.host.upkeep import Upkeep
-from kvstore.placement.execution.shard_merge import ShardMerge
-from kvstore.replica.countdown import DOWNTIME_MS_MAX
-from kvstore.replica.maintainer import Maintainer
-from kvstore.state.maintenance import RULES_0_5
+from kvstore.server.multiraft.upkeep import Upkeep
+from kvstore.server.placement.execution.shard_merge import ShardMerge
+from kvstore.server.replica.countdown import DOWNTIME_MS_MAX
+from kvstore.server.replica.maintainer import Maintainer
+from kvstore.server.state.maintenance import RULES_0_5
 from tests.node.clocks import client, set_clocks
 from tests.node.simulated import HOUR_MS, simulated_nodes
 
@@ -118,7 +118,7 @@ async def test_keys_that_cannot_be_deleted_hold_up_requests_only_for_a_while(nod
     await outage(nodes, 20, reboots=reboots)
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(Upkeep, "_expire", lambda *_: None)
-        patch.setattr("kvstore.host.upkeep.BACKLOG_MS_MAX", 4_000)
+        patch.setattr("kvstore.server.multiraft.upkeep.BACKLOG_MS_MAX", 4_000)
         restarted = now()
         assert seconds < await life_of(nodes, "absent", restarted) < seconds + 1
 
@@ -196,8 +196,8 @@ async def test_the_time_since_an_old_checkpoint_counts(nodes, is_written):
 async def test_no_key_of_a_backlog_that_takes_seconds_is_served(nodes, monkeypatch):
     async with client(nodes) as kv:
         await kv.put_many({f"code{number}": "v" for number in range(3_000)}, ttl=15)
-        monkeypatch.setattr("kvstore.host.upkeep.WORK_PER_MS", 1)
-        monkeypatch.setattr("kvstore.host.upkeep.EXPIRE_KEYS_MAX", 50)
+        monkeypatch.setattr("kvstore.server.multiraft.upkeep.WORK_PER_MS", 1)
+        monkeypatch.setattr("kvstore.server.multiraft.upkeep.EXPIRE_KEYS_MAX", 50)
         await outage(nodes, 20, reboots=True)
         assert await kv.count(prefix="code") == 0
 

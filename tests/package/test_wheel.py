@@ -19,7 +19,7 @@ from tests.manual.steps import matches, samples, take, tour
 from tests.package.sources import copy_sources, declared
 
 INSTALL_SECONDS_MAX = 170
-NEED_EXTRAS = ("kvstore.api.etcd.", "kvstore.node.etcd", "kvstore.backup.s3")
+NEED_EXTRAS = ("kvstore.server.api.etcd.", "kvstore.node.etcd", "kvstore.backups.backup.s3")
 IMPORT_EVERYTHING = """
 import importlib, pkgutil, sys, kvstore
 for module in pkgutil.walk_packages(kvstore.__path__, "kvstore."):
@@ -91,7 +91,7 @@ def test_the_wheel_holds_what_is_no_code_too(installed: Installed) -> None:
         unit = archive.read("kvstore/cli/deploy/files/kvstore.service")
     assert b"ExecStart=" in unit, "the content, and not a link"
     assert {f"{package}/py.typed" for package in ("kvstore", "raft", "jepsen")} <= names
-    assert {"kvstore/api/dashboard/page.html", "jepsen/real/preload.c"} <= names
+    assert {"kvstore/server/api/dashboard/page.html", "jepsen/real/preload.c"} <= names
     assert any(name.endswith("licenses/LICENSE") for name in names)
     assert not any(name.startswith("tests/") for name in names)
     assert "License-Expression: Apache-2.0" in metadata

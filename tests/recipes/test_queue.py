@@ -12,7 +12,7 @@ from kvstore.client.nesting import writes_allowed
 from kvstore.recipes import ClaimLost, Queue, QueueCounts, tasks
 from kvstore.recipes.partition import Partition, State
 from tests.recipes.simulated import partition, started
-from tests.service.watch_world import run
+from tests.server.service.watch_world import run
 
 
 def simulate(scenario):

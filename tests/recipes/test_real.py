@@ -15,12 +15,12 @@ from prometheus_client import CollectorRegistry
 
 from kvstore.cli.coordination import lock as lock_command
 from kvstore.client import Client, Forbidden, Invalid, QuotaExceeded, TooLarge
-from kvstore.meta.policy import Grant
 from kvstore.recipes import Election, Lock, LockLost, Queue, Registry
+from kvstore.server.meta.policy import Grant
 from kvstore.testing import ThreadedCluster
 from kvstore.testing.polling import eventually
 from tests.cli.conftest import Kvctl
-from tests.service.secured import credential, secured, token
+from tests.server.service.secured import credential, secured, token
 
 ROOT = Path(__file__).parents[2]
 OUTPUT = {
@@ -227,7 +227,7 @@ def test_queue_misuse(kv):
 
 @pytest.mark.slow
 def test_a_used_up_overdraft_pauses_deliveries_and_says_why(node, caplog, monkeypatch):
-    monkeypatch.setattr("kvstore.service.quota.overdraft_bytes", lambda *_: 0)
+    monkeypatch.setattr("kvstore.server.quotas.quota.overdraft_bytes", lambda *_: 0)
     ctl, registry, handled = Kvctl(node.endpoints[0]), CollectorRegistry(), []
     ctl("keyspaces", "create", "full")
     ctl("keyspaces", "set", "full", "--quota", "10KiB")

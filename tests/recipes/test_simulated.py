@@ -7,11 +7,11 @@ import random
 
 import pytest
 
-from kvstore.base.key_groups import group_of
 from kvstore.client import Compacted, FenceLost, SessionExpired, Watch
 from kvstore.recipes import Election, JoinTimeout, Lock, LockLost, LockTimeout, Registry, tasks, ticket
+from kvstore.server.state.key_groups import group_of
 from tests.recipes.simulated import partition, started
-from tests.service.watch_world import run
+from tests.server.service.watch_world import run
 
 
 @pytest.fixture

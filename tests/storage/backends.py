@@ -10,13 +10,13 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
+from jepsen.memory.environment import MemoryEnvironment
+from jepsen.memory.stores import SETTLED_AT_ONCE, MemoryDisk, MemoryLogStore, MemoryStateStore
 from kvstore.base.limits import MIB
 from kvstore.storage.inventory.blocks import END, LOG_LAYOUT, STATE_LAYOUT, Layout
 from kvstore.storage.inventory.reader import Reader
 from kvstore.storage.inventory.writer import Writer, open_inventory
 from kvstore.storage.log.store import EnvLogStore, LmdbLogStore
-from kvstore.storage.memory import SETTLED_AT_ONCE, MemoryDisk, MemoryLogStore, MemoryStateStore
-from kvstore.storage.memory_env import MemoryEnvironment
 from kvstore.storage.protocol import LogStore, ShardImage, StateStore
 from kvstore.storage.state.store import EnvStateStore, LmdbStateStore
 from raft.types import Entry, EntryKind

@@ -1,9 +1,9 @@
 """Small journals, and writes for them."""
 
+from jepsen.memory.journal import MemoryFiles
 from kvstore.storage import records
 from kvstore.storage.keys import LogKind, log_key
 from kvstore.storage.log.journal import BLOCK_BYTES, STAMP_BYTES, Found, Journal
-from kvstore.storage.log.memory_journal import MemoryFiles
 from kvstore.storage.log.writes import GroupWrite, WriteHead
 from raft.types import Entry, EntryKind
 

@@ -13,12 +13,12 @@ from typing import Any
 
 import pytest
 
+from jepsen.memory.stores import MemoryDisk, MemoryLogStore
 from kvstore.base.errors import DamagedRecord, StartRefused
 from kvstore.base.limits import MIB
 from kvstore.storage.errors import DirectoryLost
 from kvstore.storage.lmdb_file import DATA_FILE
 from kvstore.storage.log.store import LmdbLogStore
-from kvstore.storage.memory import MemoryDisk, MemoryLogStore
 from kvstore.storage.protocol import LogWrite, NodeIdentity, ReplicaIdentity
 from raft.types import Entry, EntryKind, HardState
 from tests.storage.backends import durable

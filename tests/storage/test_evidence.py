@@ -11,12 +11,12 @@ import pytest
 from jepsen.damage.lmdb_pages import RECORD_COUNT
 from kvstore.base.clock import SystemClock
 from kvstore.base.errors import DamagedRecord, StartedTooEarly, StartRefused
-from kvstore.meta.policy import Policy
-from kvstore.meta.policy_cache import PolicyCache
 from kvstore.node.health_file import load_health
 from kvstore.node.member_file import MemberFile
-from kvstore.recovery.inspection import inspected_node
-from kvstore.recovery.survey import NotUsable
+from kvstore.server.meta.policy import Policy
+from kvstore.server.meta.policy_cache import PolicyCache
+from kvstore.server.recovery.inspection import inspected_node
+from kvstore.server.recovery.survey import NotUsable
 from kvstore.storage import lost_copies
 from kvstore.storage.directory import FORMAT_VERSION, DataDirectory
 from kvstore.storage.errors import DirectoryLost

@@ -21,12 +21,12 @@ from typing import Any
 import lmdb
 import pytest
 
+from jepsen.memory.stores import MemoryDisk, MemoryLogStore, MemoryStateStore
 from kvstore.base.errors import StartRefused, StorageFault
 from kvstore.base.limits import KIB, MIB
 from kvstore.storage.errors import DirectoryLost, SnapshotLost
 from kvstore.storage.log.journal import JournalFiles
 from kvstore.storage.log.store import LmdbLogStore
-from kvstore.storage.memory import MemoryDisk, MemoryLogStore, MemoryStateStore
 from kvstore.storage.protocol import LogWrite, Record, ShardChange
 from kvstore.storage.state.store import LmdbStateStore
 from kvstore.testing.ports import free_port

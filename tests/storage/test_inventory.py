@@ -6,6 +6,7 @@ from functools import partial
 
 import pytest
 
+from jepsen.memory.environment import MemoryEnvironment
 from kvstore.base.errors import DamagedRecord
 from kvstore.base.shards import keyspace_range
 from kvstore.storage import records
@@ -17,7 +18,6 @@ from kvstore.storage.inventory.reader import Reader
 from kvstore.storage.inventory.salvage import salvage
 from kvstore.storage.inventory.writer import Writer, open_inventory
 from kvstore.storage.keys import DATA, LogKind, image_key, log_key, session_prefix
-from kvstore.storage.memory_env import MemoryEnvironment
 from kvstore.storage.planes import HISTORY, HISTORY_END, PLANES, block_key
 from kvstore.storage.protocol import LogWrite, Record, ReplicaIdentity
 from kvstore.storage.state.long_keys import locate

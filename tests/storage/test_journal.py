@@ -13,6 +13,8 @@ from pathlib import Path
 import lmdb
 import pytest
 
+from jepsen.memory.environment import PowerCut
+from jepsen.memory.journal import MemoryFiles
 from kvstore.base.errors import StartRefused
 from kvstore.base.limits import KIB, MIB
 from kvstore.storage.errors import DirectoryLost
@@ -20,9 +22,7 @@ from kvstore.storage.keys import LogKind, log_key
 from kvstore.storage.log import journaled_env
 from kvstore.storage.log.journal import BLOCK_BYTES, STAMP_BYTES, Found, Journal, recover
 from kvstore.storage.log.journal_files import FolderFiles
-from kvstore.storage.log.memory_journal import MemoryFiles
 from kvstore.storage.log.store import LmdbLogStore
-from kvstore.storage.memory_env import PowerCut
 from kvstore.storage.protocol import LogWrite
 from tests.storage.backends import durable, entries, stored
 from tests.storage.journals import STAMP, new_journal, sound, write

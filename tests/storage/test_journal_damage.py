@@ -6,9 +6,9 @@ from collections import Counter
 
 import pytest
 
+from jepsen.memory.journal import MemoryFiles
 from kvstore.storage.errors import DirectoryLost
 from kvstore.storage.log.journal import BLOCK_BYTES, FAR_MARK_RECORDS, check_unused, recover
-from kvstore.storage.log.memory_journal import MemoryFiles
 from tests.storage.journals import STAMP, new_journal, sound, write
 
 SECTOR_BYTES = 512

@@ -6,6 +6,7 @@ from unittest import mock
 
 import pytest
 
+from jepsen.memory.environment import MemoryEnvironment
 from kvstore.base.limits import MIB
 from kvstore.storage import records
 from kvstore.storage.inventory.blocks import LOG_LAYOUT
@@ -13,7 +14,6 @@ from kvstore.storage.inventory.writer import Writer, open_inventory
 from kvstore.storage.keys import LogKind, log_key
 from kvstore.storage.log.group_log import GroupLogView
 from kvstore.storage.log.writes import GroupWrite, apply_all
-from kvstore.storage.memory_env import MemoryEnvironment
 from kvstore.storage.protocol import LogWrite, ReplicaIdentity
 from raft.types import Entry, EntryKind, HardState
 from tests.storage.backends import MemoryBackend, durable, entries, stored

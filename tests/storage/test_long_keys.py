@@ -5,10 +5,10 @@ from functools import partial
 
 import pytest
 
+from jepsen.memory.environment import MemoryCursor
 from kvstore.base.errors import DamagedRecord
 from kvstore.base.limits import LONG_KEY_BYTES_MAX
 from kvstore.base.shards import keyspace_range
-from kvstore.storage.memory_env import MemoryCursor
 from kvstore.storage.planes import TIMERS
 from kvstore.storage.protocol import BlindPut, Record, StateStore
 from kvstore.storage.state import jobs, long_keys

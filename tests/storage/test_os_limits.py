@@ -10,9 +10,9 @@ from pathlib import Path
 import lmdb
 import pytest
 
-from kvstore.base.config import NodeConfig
 from kvstore.base.errors import StartRefused
 from kvstore.node import Node
+from kvstore.server.config.node import NodeConfig
 from kvstore.storage.errors import DirectoryLost
 from kvstore.storage.os_limits import explain_limit
 from kvstore.storage.state.store import LmdbStateStore

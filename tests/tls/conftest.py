@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 import uvloop
 
-from kvstore.transport.certificates import make_ca, make_client, make_node
+from kvstore.server.transport.certificates import make_ca, make_client, make_node
 
 
 @pytest.hookimpl(optionalhook=True)

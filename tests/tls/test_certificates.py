@@ -9,8 +9,8 @@ from click.testing import CliRunner
 
 from kvstore.base.errors import StartRefused
 from kvstore.cli.main import kvctl, kvstore
-from kvstore.transport.certificates import make_ca, make_client
-from kvstore.transport.tls import NodeTls
+from kvstore.server.transport.certificates import make_ca, make_client
+from kvstore.server.transport.tls import NodeTls
 
 
 def load(directory):

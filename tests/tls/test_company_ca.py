@@ -12,9 +12,9 @@ from kvstore.cli.server.dev_security import DevSecurity
 from kvstore.cli.transfer.etcd_options import EtcdOptions
 from kvstore.client import Client, SyncClient
 from kvstore.client.credentials import Credentials
+from kvstore.server.transport.tls import NodeTls, _handshake
 from kvstore.testing import LocalCluster
 from kvstore.testing.polling import until
-from kvstore.transport.tls import NodeTls, _handshake
 from tests.tls.requests import call
 
 HOST = "127.0.0.1"

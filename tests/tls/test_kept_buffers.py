@@ -8,12 +8,12 @@ import grpc
 import pytest
 
 from kvstore.base.limits import MIB
-from kvstore.base.pool import Pool
-from kvstore.base.tls_buffers import KeptBuffers, TlsBuffers
+from kvstore.server.resources.pool import Pool
+from kvstore.server.resources.tls_buffers import KeptBuffers, TlsBuffers
 from kvstore.testing import LocalCluster
 from kvstore.testing.polling import eventually, until
-from tests.etcd.clients import GrpcClient
-from tests.etcd.servers import EtcdCluster
+from tests.server.api.etcd.clients import GrpcClient
+from tests.server.api.etcd.servers import EtcdCluster
 
 VALUE = bytes(500_000)
 

@@ -15,15 +15,15 @@ import aiohttp
 import pytest
 from cryptography import x509
 
-from kvstore.api.http.connection import BoundedHandler, Connection
-from kvstore.base.config import Phase
 from kvstore.base.errors import Unavailable
 from kvstore.client import Client
 from kvstore.client.credentials import Credentials
 from kvstore.remote.rest import Rest
+from kvstore.server.api.http.connection import BoundedHandler, Connection
+from kvstore.server.config.node import Phase
+from kvstore.server.transport.certificates import _issue, make_ca, make_node
 from kvstore.testing import LocalCluster
 from kvstore.testing.polling import until
-from kvstore.transport.certificates import _issue, make_ca, make_node
 from tests.cli.dev_process import dev
 from tests.client.fake_cluster import Cluster
 from tests.client.fake_transport import serve
@@ -111,7 +111,7 @@ async def test_peers_verify_the_host_name(pki):
 
 
 async def test_reload(pki, monkeypatch, caplog):
-    monkeypatch.setattr("kvstore.transport.tls.POLL_SECONDS", 0.02)
+    monkeypatch.setattr("kvstore.server.transport.tls.POLL_SECONDS", 0.02)
     async with LocalCluster(1, **pki.settings) as cluster:
         node, old, issuer = cluster.nodes["n1"], pki.context(), make_ca()
         before, peers = node.tls.contexts, node.make_peers()
@@ -131,7 +131,7 @@ async def test_reload(pki, monkeypatch, caplog):
 
 
 async def test_an_open_session_of_kvctl_follows_a_ca_rotation(pki, monkeypatch):
-    monkeypatch.setattr("kvstore.transport.tls.POLL_SECONDS", 0.02)
+    monkeypatch.setattr("kvstore.server.transport.tls.POLL_SECONDS", 0.02)
     async with LocalCluster(1, **pki.settings) as cluster:
         node, issuer = cluster.nodes["n1"], make_ca()
         before, url, trusted = node.tls.contexts, f"https://{node.address}", pki.directory / "trusted.crt"

@@ -9,13 +9,13 @@ import aiohttp
 import psutil
 from aiohttp import web
 
-from kvstore.api.http.open_files import Budget
-from kvstore.api.http.server import ApiRunner
-from kvstore.api.http.tls_site import TlsSite
-from kvstore.base.metrics import Metrics
+from kvstore.server.api.http.open_files import Budget
+from kvstore.server.api.http.server import ApiRunner
+from kvstore.server.api.http.tls_site import TlsSite
+from kvstore.server.metrics import Metrics
+from kvstore.server.transport.crash_detection import Reach, probe
+from kvstore.server.transport.tls import NodeTls
 from kvstore.testing.polling import until
-from kvstore.transport.crash_detection import Reach, probe
-from kvstore.transport.tls import NodeTls
 
 
 @asynccontextmanager
@@ -103,7 +103,7 @@ async def test_handshakes_count_against_the_descriptor_budget(pki):
 
 
 async def test_a_new_handshake_evicts_the_oldest(pki, monkeypatch):
-    monkeypatch.setattr("kvstore.api.http.tls_site.HANDSHAKES_MAX", 2)
+    monkeypatch.setattr("kvstore.server.api.http.tls_site.HANDSHAKES_MAX", 2)
     async with serve(pki, header_seconds=60) as site:
         for _ in range(6):
             site.connect(b"\x16")

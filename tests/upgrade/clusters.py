@@ -9,7 +9,7 @@ from typing import Any
 from kvstore import __version__
 from kvstore.testing.polling import until
 from kvstore.testing.process_cluster import NodeProcess, ProcessCluster
-from tests.backup.programs import MAIN
+from tests.backups.backup.programs import MAIN
 from tests.upgrade import contents
 from tests.upgrade.programs import VERSIONS, environment_of, program_of
 

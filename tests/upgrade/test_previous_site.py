@@ -10,8 +10,8 @@ from pathlib import Path
 import pytest
 
 from kvstore.testing.polling import until
-from tests.backup.programs import MAIN
-from tests.standby.sites import INTERVAL, end, site  # noqa: F401 - a fixture
+from tests.backups.backup.programs import MAIN
+from tests.backups.standby.sites import INTERVAL, end, site  # noqa: F401 - a fixture
 from tests.upgrade.clusters import kvctl, kvctl_environment, released_cluster, replace_program, risen, settled
 from tests.upgrade.programs import PREVIOUS
 

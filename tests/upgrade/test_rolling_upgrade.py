@@ -8,11 +8,11 @@ from contextlib import AsyncExitStack, asynccontextmanager, suppress
 import pytest
 
 from kvstore import __version__
-from kvstore.testing.checked_load import Load
 from kvstore.testing.polling import until
 from kvstore.testing.secure import secure_flags
+from tests.crash.checked_load import Load
 from tests.crash.leaders import wait_replicated
-from tests.etcd.clients import GrpcClient
+from tests.server.api.etcd.clients import GrpcClient
 from tests.upgrade import contents, workload
 from tests.upgrade.clusters import (
     check_protected,

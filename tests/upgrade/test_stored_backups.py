@@ -7,13 +7,13 @@ import sys
 
 import pytest
 
-from kvstore.archive import merge
-from kvstore.archive.catalog import Archive, NotRestorable
-from kvstore.backup.encryption import Keys
-from kvstore.backup.store import DirectoryStore, EncryptedStore
+from kvstore.backups.archive import merge
+from kvstore.backups.archive.catalog import Archive, NotRestorable
+from kvstore.backups.backup.encryption import Keys
+from kvstore.backups.backup.store import DirectoryStore, EncryptedStore
 from kvstore.testing import LocalCluster
 from kvstore.testing.polling import until
-from tests.backup.programs import MAIN
+from tests.backups.backup.programs import MAIN
 from tests.upgrade import contents
 from tests.upgrade.clusters import fill, kvctl, kvctl_environment, released_cluster, replace_program, risen, settled
 from tests.upgrade.programs import FORMAT_2, PREVIOUS, RELEASE_0_4, VERSIONS, each_release

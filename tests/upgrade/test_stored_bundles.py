@@ -7,7 +7,7 @@ import sys
 import pytest
 
 from kvstore.cli.deploy.host_folder import HostFolder
-from tests.backup.programs import MAIN
+from tests.backups.backup.programs import MAIN
 from tests.upgrade.programs import RELEASE_0_5, each_release, program_of
 
 HOSTS = "--host n1=10.0.0.1,zone=a --host n2=10.0.0.2,zone=b --host n3=10.0.0.3,zone=c"

@@ -10,7 +10,7 @@ from kvstore.runs import control, store, transitions
 from kvstore.runs.keys import RunKeys
 from kvstore.workflows.engine.execution import Execution
 from kvstore.workflows.values import payload
-from tests.service.watch_world import run
+from tests.server.service.watch_world import run
 
 FAULTS = ("crash before", "crash after", "response lost", "request lost", "fenced", "drain", "pause")
 

@@ -6,12 +6,12 @@ from random import Random
 import msgspec
 import pytest
 
-from kvstore.base.key_groups import group_of
 from kvstore.base.limits import KEY_BYTES_MAX
 from kvstore.client import Invalid
 from kvstore.runs import keys, limits, records, transitions, views
 from kvstore.runs.errors import UnreadableRecord
 from kvstore.runs.records import Entry, Failure, Message, Owner, Parent, Run, WorkerInfo
+from kvstore.server.state.key_groups import group_of
 
 GOLDEN = [
     (

@@ -147,7 +147,7 @@ async def hungry():
 
 
 def test_a_run_that_uses_up_its_overdraft_waits_and_stops_nothing_else(monkeypatch, caplog):
-    monkeypatch.setattr("kvstore.admin.overdraft.OVERDRAFT_BYTES_MIN", 60_000)
+    monkeypatch.setattr("kvstore.server.quotas.overdraft.OVERDRAFT_BYTES_MIN", 60_000)
 
     @simulated
     async def program(cluster, kv, runs):

@@ -7,7 +7,7 @@ import pytest
 
 from kvstore.runs import retry
 from kvstore.workflows import RunConflict, RunFailed, Worker, Workflows, compensate, sleep, step, wait_signal, workflow
-from tests.service.watch_world import run
+from tests.server.service.watch_world import run
 
 broken: set[str] = set()
 done: list[str] = []

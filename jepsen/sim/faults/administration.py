@@ -12,7 +12,7 @@ from jepsen.sim.node import SimNode
 from kvstore.base.errors import NotLeader
 from kvstore.base.ids import META_SHARD
 from kvstore.base.shards import user_bounds
-from kvstore.state.merge import nodes_of
+from kvstore.server.state.merge import nodes_of
 
 SHARDS_MAX = 8
 CROSS_SHARDS_MIN = 3

@@ -8,15 +8,15 @@ import asyncio
 import errno
 from functools import partial
 
+from jepsen.memory.environment import MemoryEnvironment
+from jepsen.memory.journal import MemoryFiles
+from jepsen.memory.stores import MemoryDisk
 from jepsen.sim.cluster import Forget, until
 from jepsen.sim.convergence import WHOLE_SECONDS_MAX
 from jepsen.sim.faults.base import Fault
 from jepsen.sim.faults.pages import damage_page
 from jepsen.sim.node import SimNode
 from kvstore.base.errors import StorageFault
-from kvstore.storage.log.memory_journal import MemoryFiles
-from kvstore.storage.memory import MemoryDisk
-from kvstore.storage.memory_env import MemoryEnvironment
 
 FLIPS_MAX = 8
 AGE_SECONDS_MAX = 3.0  # age of the older version that a page reverts to

@@ -6,7 +6,7 @@ Invariant: any record can be hit, including votes, images and the inventory. Eac
 import random
 from collections.abc import Mapping
 
-from kvstore.storage.memory_env import MemoryEnvironment
+from jepsen.memory.environment import MemoryEnvironment
 
 PAGE_KEYS_MAX = 6
 VANISH, GO_BACK = "vanish", "go back"

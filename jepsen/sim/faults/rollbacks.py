@@ -33,7 +33,7 @@ from kvstore.base.errors import DamagedRecord, KVError
 from kvstore.base.ids import DEFAULT_KEYSPACE
 from kvstore.base.key_ranges import overlap
 from kvstore.base.shards import ShardDescriptor, keyspace_prefix, user_bounds
-from kvstore.replica.replica import Replica
+from kvstore.server.replica.replica import Replica
 
 PREFIXES = (b"!marker/", b"~marker/")  # before and after the workloads' keys, so usually in two shards
 MARKER_SECONDS = 0.1

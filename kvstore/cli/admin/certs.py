@@ -12,7 +12,15 @@ from kvstore.cli.target import Target, kvctl_command
 from kvstore.cli.text_input import read_bounded
 from kvstore.remote import failure
 from kvstore.remote.failure import CommandFailed
-from kvstore.transport.certificates import CA_DAYS, LEAF_DAYS, KeyPair, make_ca, make_client, make_node, validity_of
+from kvstore.server.transport.certificates import (
+    CA_DAYS,
+    LEAF_DAYS,
+    KeyPair,
+    make_ca,
+    make_client,
+    make_node,
+    validity_of,
+)
 
 _DAYS = click.IntRange(1, 36_500)
 _directory = click.option(

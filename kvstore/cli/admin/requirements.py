@@ -8,10 +8,10 @@ import click
 from kvstore.base import documents
 from kvstore.base.clock import SystemClock
 from kvstore.base.errors import DamagedRecord, StartRefused
-from kvstore.base.security import PROTECTIONS, named
 from kvstore.cli.render import print_json, print_table, warn
 from kvstore.cli.target import Target, kvctl_command, run, target_of, target_options
 from kvstore.remote.failure import CommandFailed
+from kvstore.server.config.security import PROTECTIONS, named
 
 
 @target_options

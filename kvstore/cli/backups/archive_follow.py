@@ -12,10 +12,10 @@ from functools import partial
 
 import click
 
-from kvstore.archive.claim import Superseded
-from kvstore.archive.follower import Follower
-from kvstore.archive.guest import Guest
-from kvstore.archive.ownership import (
+from kvstore.backups.archive.claim import Superseded
+from kvstore.backups.archive.follower import Follower
+from kvstore.backups.archive.guest import Guest
+from kvstore.backups.archive.ownership import (
     Behind,
     ForeignArchive,
     Gone,
@@ -25,10 +25,16 @@ from kvstore.archive.ownership import (
     Refused,
     Replaced,
 )
-from kvstore.archive.rekey import keys_in_use
-from kvstore.archive.setup import Options, Setup
-from kvstore.backup.fetch import Advance
-from kvstore.backup.store import EncryptedStore, StoreError
+from kvstore.backups.archive.rekey import keys_in_use
+from kvstore.backups.archive.setup import Options, Setup
+from kvstore.backups.backup.fetch import Advance
+from kvstore.backups.backup.store import EncryptedStore, StoreError
+from kvstore.backups.cluster.archive_reports import location_of, register
+from kvstore.backups.cluster.rest_cluster import RestCluster
+from kvstore.backups.restore.source import note_restoring
+from kvstore.backups.standby.ledger import Ledger, patiently
+from kvstore.backups.standby.link import Link
+from kvstore.backups.standby.service import Service
 from kvstore.base import documents
 from kvstore.base.clock import SystemClock
 from kvstore.base.errors import Forbidden, KVError, NotFound
@@ -46,13 +52,7 @@ from kvstore.cli.progress import ProgressLine
 from kvstore.cli.render import note, print_json, warn
 from kvstore.cli.target import NumberRange, Target, kvctl_command
 from kvstore.remote import failure
-from kvstore.remote.archive_reports import location_of, register
 from kvstore.remote.failure import CommandFailed
-from kvstore.remote.rest_cluster import RestCluster
-from kvstore.restore.source import note_restoring
-from kvstore.standby.ledger import Ledger, patiently
-from kvstore.standby.link import Link
-from kvstore.standby.service import Service
 from kvstore.system.core_dumps import disable_core_dumps
 from kvstore.system.threads import in_daemon_thread
 

@@ -4,10 +4,10 @@ from urllib.parse import quote
 
 import click
 
+from kvstore.backups.cluster.archive_reports import location_of
 from kvstore.base import documents
 from kvstore.cli.render import print_json
 from kvstore.cli.target import Target, kvctl_command
-from kvstore.remote.archive_reports import location_of
 
 
 @click.command(epilog="\b\nExamples:\n  kvctl archive forget s3://backups/prod")

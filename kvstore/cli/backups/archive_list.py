@@ -6,11 +6,12 @@ from typing import Any
 
 import click
 
-from kvstore.archive.audit import OnRead
-from kvstore.archive.catalog import NoArchive, Span
-from kvstore.archive.cuts import ClusterManifest
-from kvstore.archive.histories import FIRST, histories_in
-from kvstore.archive.view import ArchiveView
+from kvstore.backups.archive.audit import OnRead
+from kvstore.backups.archive.catalog import NoArchive, Span
+from kvstore.backups.archive.cuts import ClusterManifest
+from kvstore.backups.archive.histories import FIRST, histories_in
+from kvstore.backups.archive.view import ArchiveView
+from kvstore.backups.restore.archive_source import parallel_for
 from kvstore.base.text import visible
 from kvstore.base.times import format_ms
 from kvstore.cli.backups.storage_options import Storage, history_option, storage_options
@@ -18,7 +19,6 @@ from kvstore.cli.render import note, print_json, print_table
 from kvstore.cli.target import Target, kvctl_command
 from kvstore.remote import failure
 from kvstore.remote.failure import CommandFailed
-from kvstore.restore.archive_source import parallel_for
 from kvstore.system.threads import in_daemon_thread
 
 

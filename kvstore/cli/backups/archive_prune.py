@@ -5,8 +5,8 @@ from typing import NamedTuple
 
 import click
 
-from kvstore.archive import retention
-from kvstore.archive.catalog import Archive, NoArchive
+from kvstore.backups.archive import retention
+from kvstore.backups.archive.catalog import Archive, NoArchive
 from kvstore.base.text import counted, visible
 from kvstore.base.times import format_ms
 from kvstore.cli.backups.storage_options import Storage, history_option, storage_options

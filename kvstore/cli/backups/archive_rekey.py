@@ -8,13 +8,14 @@ import functools
 
 import click
 
-from kvstore.archive.histories import FIRST, histories_in, is_of_a_history
-from kvstore.archive.rekey import has_outdated_follower, rekey_file
-from kvstore.archive.verify import Report
-from kvstore.backup.encryption import KeyMismatch, Keys
-from kvstore.backup.files import holds_backup
-from kvstore.backup.frames import BackupDamaged
-from kvstore.backup.store import Backend, EncryptedStore, Store
+from kvstore.backup_format.frames import BackupDamaged
+from kvstore.backups.archive.histories import FIRST, histories_in, is_of_a_history
+from kvstore.backups.archive.rekey import has_outdated_follower, rekey_file
+from kvstore.backups.archive.verify import Report
+from kvstore.backups.backup.encryption import KeyMismatch, Keys
+from kvstore.backups.backup.files import holds_backup
+from kvstore.backups.backup.store import Backend, EncryptedStore, Store
+from kvstore.backups.restore.source import checked
 from kvstore.base.text import counted
 from kvstore.cli.backups.archive_verify import verify_histories
 from kvstore.cli.backups.storage_options import Storage, storage_options
@@ -22,7 +23,6 @@ from kvstore.cli.progress import ProgressLine
 from kvstore.cli.render import print_json, warn
 from kvstore.cli.target import Target, kvctl_command
 from kvstore.remote.failure import CommandFailed
-from kvstore.restore.source import checked
 from kvstore.system.threads import in_daemon_thread
 
 

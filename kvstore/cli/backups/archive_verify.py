@@ -5,13 +5,15 @@ from collections.abc import Collection
 
 import click
 
-from kvstore.archive.catalog import Archive, NoArchive
-from kvstore.archive.histories import FIRST, histories_in
-from kvstore.archive.verify import Report, Verification
-from kvstore.archive.view import ArchiveView
-from kvstore.backup.encryption import KeyMismatch, WrongKey
-from kvstore.backup.frames import BackupDamaged
-from kvstore.backup.store import Store
+from kvstore.backup_format.frames import BackupDamaged
+from kvstore.backups.archive.catalog import Archive, NoArchive
+from kvstore.backups.archive.histories import FIRST, histories_in
+from kvstore.backups.archive.verify import Report, Verification
+from kvstore.backups.archive.view import ArchiveView
+from kvstore.backups.backup.encryption import KeyMismatch, WrongKey
+from kvstore.backups.backup.store import Store
+from kvstore.backups.restore.archive_source import parallel_for
+from kvstore.backups.restore.cuts import stop_if_interrupted
 from kvstore.base.text import bytes_text, counted
 from kvstore.cli.backups.backup import SHOWN_MAX
 from kvstore.cli.backups.storage_options import Storage, history_option, storage_options
@@ -20,8 +22,6 @@ from kvstore.cli.render import note, print_json
 from kvstore.cli.target import Target, kvctl_command
 from kvstore.remote import failure
 from kvstore.remote.failure import CommandFailed
-from kvstore.restore.archive_source import parallel_for
-from kvstore.restore.cuts import stop_if_interrupted
 
 NEW_KEYSPACE_SECONDS = 3.0
 

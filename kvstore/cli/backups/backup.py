@@ -13,12 +13,14 @@ from typing import Any
 
 import click
 
-from kvstore.backup.archive import place_for
-from kvstore.backup.destination import Destination, DestinationRefused
-from kvstore.backup.files import open_backup
-from kvstore.backup.manifest import Manifest
-from kvstore.backup.run import BackupRun, Stuck
-from kvstore.backup.store import DirectoryStore, Store, StoreError
+from kvstore.backups.backup.destination import Destination, DestinationRefused
+from kvstore.backups.backup.files import open_backup
+from kvstore.backups.backup.manifest import Manifest
+from kvstore.backups.backup.run import BackupRun, Stuck
+from kvstore.backups.backup.store import DirectoryStore, Store, StoreError
+from kvstore.backups.backup.tar_file import place_for
+from kvstore.backups.cluster.backup_scope import BackupScope
+from kvstore.backups.restore.source import checked, not_one_moment, note_per_shard, note_restoring
 from kvstore.base.limits import MIB
 from kvstore.base.text import bytes_text, counted, visible
 from kvstore.base.times import format_ms
@@ -30,11 +32,9 @@ from kvstore.cli.reach import reach_all
 from kvstore.cli.render import note, print_json, warn
 from kvstore.cli.target import NumberRange, Target, kvctl_command
 from kvstore.remote import failure
-from kvstore.remote.backup_scope import BackupScope
 from kvstore.remote.failure import CommandFailed
 from kvstore.remote.reporting import counting
 from kvstore.remote.rest import NotReached, Rest
-from kvstore.restore.source import checked, not_one_moment, note_per_shard, note_restoring
 from kvstore.system.threads import in_daemon_thread
 
 RATE_MIB = 14.0  # higher rates raise client latency on a small cluster

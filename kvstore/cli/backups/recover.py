@@ -20,12 +20,12 @@ from kvstore.cli.confirm import confirm
 from kvstore.cli.render import note, print_json, warn
 from kvstore.cli.target import Target, kvctl_command
 from kvstore.cli.text_input import read_bounded
-from kvstore.recovery.carry_out import carry_out, check_plan
-from kvstore.recovery.findings import Finding, read_report, report_paths, time_text
-from kvstore.recovery.inspection import inspected_node
-from kvstore.recovery.plan import Fate, NoPlan, RecoveryPlan, ShardPlan, make_plan
-from kvstore.recovery.survey import FORMAT, NodeSurvey, NotUsable, StoppedNode, stopped_node, survey
 from kvstore.remote.failure import CommandFailed
+from kvstore.server.recovery.carry_out import carry_out, check_plan
+from kvstore.server.recovery.findings import Finding, read_report, report_paths, time_text
+from kvstore.server.recovery.inspection import inspected_node
+from kvstore.server.recovery.plan import Fate, NoPlan, RecoveryPlan, ShardPlan, make_plan
+from kvstore.server.recovery.survey import FORMAT, NodeSurvey, NotUsable, StoppedNode, stopped_node, survey
 from kvstore.system.private_files import create_private
 
 WARNING = """\

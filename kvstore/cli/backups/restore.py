@@ -1,4 +1,4 @@
-"""`kvctl restore`: selects a backup or an archive's cuts, and reports the result. kvstore/restore does the work."""
+"""`kvctl restore`: selects a backup or an archive's cuts, and reports the result. backups/restore does the work."""
 
 import asyncio
 import os
@@ -11,8 +11,13 @@ from datetime import datetime
 
 import click
 
-from kvstore.backup.files import holds_backup
-from kvstore.backup.store import StoreError
+from kvstore.backup_format.etcd_snapshot.reader import valid_metas
+from kvstore.backups.backup.files import holds_backup
+from kvstore.backups.backup.store import StoreError
+from kvstore.backups.restore.archive_source import archive_source, is_archive
+from kvstore.backups.restore.run import RESUME_HINT, RestoreRun
+from kvstore.backups.restore.scope import Selection, settings_refused
+from kvstore.backups.restore.source import Source, backup_source
 from kvstore.base.policy_document import check_name
 from kvstore.base.text import counted
 from kvstore.base.times import to_ms
@@ -22,13 +27,8 @@ from kvstore.cli.durations import parse_time
 from kvstore.cli.progress import ProgressLine
 from kvstore.cli.render import note, print_json, warn
 from kvstore.cli.target import Target, kvctl_command
-from kvstore.etcd_snapshot.reader import valid_metas
 from kvstore.remote import failure
 from kvstore.remote.failure import CommandFailed
-from kvstore.restore.archive_source import archive_source, is_archive
-from kvstore.restore.run import RESUME_HINT, RestoreRun
-from kvstore.restore.scope import Selection, settings_refused
-from kvstore.restore.source import Source, backup_source
 
 
 @click.command(

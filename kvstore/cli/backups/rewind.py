@@ -1,4 +1,4 @@
-"""`kvctl rewind`: the preview, the confirmation and the result. kvstore/rewind does the work.
+"""`kvctl rewind`: the preview, the confirmation and the result. kvstore/backups/rewind does the work.
 
 Invariant: nothing is written before the absolute time has been printed, so that any run can be repeated.
 Invariant: the exit code is 1 only if nothing was written.
@@ -13,7 +13,10 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
-from kvstore.backup.scratch import ScratchFailed
+from kvstore.backup_format.scratch import ScratchFailed
+from kvstore.backups.rewind.past import Past, from_archive, from_history, keeping_history
+from kvstore.backups.rewind.plan import ACTIONS, SKIPS, RewindPlan, Selection, present_states
+from kvstore.backups.rewind.run import Rewind
 from kvstore.base import documents
 from kvstore.base.errors import KVError, NotOneMoment, QuotaExceeded
 from kvstore.base.text import bytes_text, counted, duration_text
@@ -29,9 +32,6 @@ from kvstore.cli.target import Target, kvctl_command
 from kvstore.remote import failure
 from kvstore.remote.failure import CommandFailed
 from kvstore.remote.overload import patiently
-from kvstore.rewind.past import Past, from_archive, from_history, keeping_history
-from kvstore.rewind.plan import ACTIONS, SKIPS, RewindPlan, Selection, present_states
-from kvstore.rewind.run import Rewind
 from kvstore.system.threads import in_daemon_thread
 
 if TYPE_CHECKING:

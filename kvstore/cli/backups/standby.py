@@ -1,4 +1,4 @@
-"""`kvctl standby`. kvstore/standby does the work."""
+"""`kvctl standby`. kvstore/backups/standby does the work."""
 
 import logging
 import time
@@ -8,10 +8,14 @@ from dataclasses import replace
 
 import click
 
-from kvstore.archive.catalog import NoArchive
-from kvstore.archive.follower import Follower
-from kvstore.archive.guest import Guest
-from kvstore.archive.setup import Options, Setup
+from kvstore.backups.archive.catalog import NoArchive
+from kvstore.backups.archive.follower import Follower
+from kvstore.backups.archive.guest import Guest
+from kvstore.backups.archive.setup import Options, Setup
+from kvstore.backups.standby import demotion
+from kvstore.backups.standby.link import Link
+from kvstore.backups.standby.promotion import Outcome, Promotion
+from kvstore.backups.standby.service import Service
 from kvstore.base import documents
 from kvstore.base.limits import MIB
 from kvstore.base.site import CLOSED, CONDITIONS, OWN
@@ -32,10 +36,6 @@ from kvstore.cli.render import note, print_json, print_table
 from kvstore.cli.target import Target, kvctl_command
 from kvstore.remote import failure
 from kvstore.remote.failure import CommandFailed
-from kvstore.standby import demotion
-from kvstore.standby.link import Link
-from kvstore.standby.promotion import Outcome, Promotion
-from kvstore.standby.service import Service
 
 
 @click.group(short_help="Run a standby cluster, and switch between sites.")

@@ -8,12 +8,12 @@ from typing import Any
 
 import click
 
-from kvstore.archive.catalog import Archive
-from kvstore.archive.histories import histories_in
-from kvstore.backup.encryption import InvalidKeyFile, KeyMismatch, Keys
-from kvstore.backup.frames import BackupDamaged
-from kvstore.backup.location import open_store
-from kvstore.backup.store import Backend, EncryptedStore, Store
+from kvstore.backup_format.frames import BackupDamaged
+from kvstore.backups.archive.catalog import Archive
+from kvstore.backups.archive.histories import histories_in
+from kvstore.backups.backup.encryption import InvalidKeyFile, KeyMismatch, Keys
+from kvstore.backups.backup.location import open_store
+from kvstore.backups.backup.store import Backend, EncryptedStore, Store
 from kvstore.cli.backups.write_lock import lock_in_cluster
 from kvstore.cli.target import Target, target_of
 from kvstore.remote import failure

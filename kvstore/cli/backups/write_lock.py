@@ -14,7 +14,7 @@ from collections.abc import AsyncIterator, Callable, Iterator
 from contextlib import ExitStack, asynccontextmanager, contextmanager
 from dataclasses import replace
 
-from kvstore.backup.store import Backend, Lockable, StoreError
+from kvstore.backups.backup.store import Backend, Lockable, StoreError
 from kvstore.base import documents
 from kvstore.base.errors import KVError
 from kvstore.base.ids import LOCK_KEYSPACE

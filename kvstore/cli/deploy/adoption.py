@@ -16,7 +16,6 @@ from cryptography import x509
 from msgspec.structs import replace
 
 from kvstore.base import documents
-from kvstore.base.config import Phase
 from kvstore.base.loopback import is_loopback_address
 from kvstore.cli.deploy import node_settings
 from kvstore.cli.deploy.contents import Files
@@ -34,9 +33,10 @@ from kvstore.cli.deploy.description import (
 from kvstore.cli.deploy.host_copy import HostCopy
 from kvstore.cli.deploy.node_settings import PROTECTIONS
 from kvstore.client.credentials import Credentials
-from kvstore.meta.policy import derive_secrets
 from kvstore.remote.rest import Rest
-from kvstore.transport.certificates import hosts_of
+from kvstore.server.config.node import Phase
+from kvstore.server.meta.policy import derive_secrets
+from kvstore.server.transport.certificates import hosts_of
 
 
 @dataclass(frozen=True, slots=True)

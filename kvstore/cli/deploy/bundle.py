@@ -25,7 +25,7 @@ from kvstore.cli.render import note, print_json, warn
 from kvstore.cli.target import OPERATION_SECONDS, Target, kvctl_command
 from kvstore.remote import failure
 from kvstore.remote.failure import CommandFailed
-from kvstore.transport.certificates import LEAF_DAYS
+from kvstore.server.transport.certificates import LEAF_DAYS
 
 RENEW_WITHIN = timedelta(days=30)
 _FILE = click.Path(exists=True, dir_okay=False, path_type=Path)

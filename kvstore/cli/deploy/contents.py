@@ -27,8 +27,8 @@ from kvstore.cli.deploy.description import (
     HostRecord,
 )
 from kvstore.cli.deploy.node_settings import node_toml
-from kvstore.meta.policy import hash_token
-from kvstore.transport.certificates import KeyPair
+from kvstore.server.meta.policy import hash_token
+from kvstore.server.transport.certificates import KeyPair
 
 Files = dict[str, bytes]  # by relative path
 

@@ -17,7 +17,7 @@ from pathlib import Path
 import msgspec
 from cryptography import x509
 
-from kvstore.backup.encryption import InvalidKeyFile, Keys
+from kvstore.backups.backup.encryption import InvalidKeyFile, Keys
 from kvstore.base.decoding import decode_text
 from kvstore.base.limits import MIB
 from kvstore.cli.deploy import contents, node_settings
@@ -35,8 +35,8 @@ from kvstore.cli.deploy.description import (
 from kvstore.cli.server.root_token_file import read_root_tokens
 from kvstore.cli.server.secret_file import read_secrets
 from kvstore.cli.text_input import read_bounded
+from kvstore.server.transport.certificates import KeyPair, Validity, hosts_of, make_ca, make_node, validity_of
 from kvstore.system.private_files import create_private, make_private_directory
-from kvstore.transport.certificates import KeyPair, Validity, hosts_of, make_ca, make_node, validity_of
 
 _CA_KEY = f"{SECRETS}/ca.key"
 _GIVEN = (SECRETS, f"{SECRETS}/ca.crt", _CA_KEY)  # what a new bundle's directory may hold

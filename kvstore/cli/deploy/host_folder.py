@@ -15,7 +15,6 @@ from pathlib import Path
 import msgspec
 from cryptography import x509
 
-from kvstore.base.config import split_address
 from kvstore.base.errors import StartRefused
 from kvstore.base.limits import MIB
 from kvstore.base.trust import Trust
@@ -36,8 +35,9 @@ from kvstore.cli.deploy.systemd import UNITS, InstallFailed
 from kvstore.cli.server.secret_file import read_secrets
 from kvstore.cli.server.settings import ServeSettings, read_file, resolve
 from kvstore.cli.text_input import read_bounded
+from kvstore.server.config.node import split_address
+from kvstore.server.transport.tls import NodeTls, trust_of
 from kvstore.storage.small_files import replace_file
-from kvstore.transport.tls import NodeTls, trust_of
 
 INSTALLED = Path(ETC)
 SCRIPTS = Path(sysconfig.get_path("scripts"))

@@ -17,8 +17,8 @@ import msgspec
 from cryptography import x509
 from cryptography.hazmat.primitives.serialization import Encoding
 
+from kvstore.backups.cluster.archive_reports import location_of
 from kvstore.base import documents
-from kvstore.base.config import split_address
 from kvstore.base.ids import LOCK_KEYSPACE
 from kvstore.base.site import CLOSED, CONDITIONS
 from kvstore.base.trust import Trust
@@ -26,9 +26,9 @@ from kvstore.cli.backups.write_lock import create_lock_keyspace
 from kvstore.cli.deploy.description import HostRecord
 from kvstore.cli.deploy.host_folder import INSTALLED, trust_in
 from kvstore.client.credentials import Credentials
-from kvstore.remote.archive_reports import location_of
 from kvstore.remote.failure import CommandFailed
 from kvstore.remote.rest import Rest, describe, read_answer
+from kvstore.server.config.node import split_address
 
 REQUEST_SECONDS = 10.0
 PAUSE_SECONDS = 0.3

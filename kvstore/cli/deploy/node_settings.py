@@ -6,9 +6,9 @@ import tomllib
 from collections.abc import Mapping
 from typing import Any
 
-from kvstore.base.config import Phase
 from kvstore.cli.deploy.description import ETC, ETCD_PORT, LOGS, SETTINGS_FILE, Bundle, Host
 from kvstore.cli.server.settings import SETTINGS
+from kvstore.server.config.node import Phase
 
 _HEADER = """\
 # Further settings for every node; `kvstore serve --help` lists them.

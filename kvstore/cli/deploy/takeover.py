@@ -22,7 +22,7 @@ from kvstore.cli.deploy.systemd import UNITS, InstallFailed, mount_points
 from kvstore.cli.server.serve import serve
 from kvstore.cli.server.settings import ServeSettings, resolve
 from kvstore.cli.text_input import read_bounded
-from kvstore.meta.policy import derive_secrets
+from kvstore.server.meta.policy import derive_secrets
 
 KEPT = INSTALLED / "by-hand"
 _REFUSAL = "nothing was changed: this machine has a node that was set up by hand, and"

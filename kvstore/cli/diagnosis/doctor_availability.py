@@ -2,7 +2,6 @@
 
 from collections.abc import Iterable, Iterator, Sequence
 
-from kvstore.api.dashboard.standing import Trouble
 from kvstore.base.ids import DEFAULT_KEYSPACE_NAME, META_SHARD
 from kvstore.base.text import counted, duration_text
 from kvstore.base.verdict import incomplete_keyspaces, is_replacing
@@ -17,7 +16,8 @@ from kvstore.cli.diagnosis.evidence import (
     shards_named,
 )
 from kvstore.cli.diagnosis.observed import ShardSeen
-from kvstore.recovery.findings import listing
+from kvstore.server.api.dashboard.standing import Trouble
+from kvstore.server.recovery.findings import listing
 
 
 def quorums(evidence: Evidence) -> Iterator[Finding]:

@@ -2,8 +2,6 @@
 
 from collections.abc import Iterator
 
-from kvstore.api.dashboard.keyspace_load import demand, is_shedding
-from kvstore.api.dashboard.warn_levels import WARN, is_short_of_space
 from kvstore.base import documents
 from kvstore.base.shards import HIDDEN_KEY
 from kvstore.base.text import bytes_text
@@ -15,8 +13,10 @@ from kvstore.cli.diagnosis.evidence import (
     shards_named,
 )
 from kvstore.cli.records import typed
-from kvstore.recovery.findings import listing
 from kvstore.remote.shard_routes import field_bytes
+from kvstore.server.api.dashboard.keyspace_load import demand, is_shedding
+from kvstore.server.api.dashboard.warn_levels import WARN, is_short_of_space
+from kvstore.server.recovery.findings import listing
 
 
 def disk_space(evidence: Evidence) -> Iterator[Finding]:

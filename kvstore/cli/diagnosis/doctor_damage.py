@@ -1,4 +1,4 @@
-"""The checks of `kvctl doctor` on damaged disks and the scrub (admin/disk_report).
+"""The checks of `kvctl doctor` on damaged disks and the scrub (server/admin/monitoring/disk_report).
 
 Invariant: no advice removes a replica or a directory while damage is unrepaired, because it may be the best copy.
 Invariant: a finding's detail may quote a key, so it is printed without control characters.

@@ -14,8 +14,6 @@ from urllib.parse import quote
 
 import click
 
-from kvstore.api.dashboard.snapshot import quantile_ms
-from kvstore.api.dashboard.standing import TROUBLES
 from kvstore.base import documents
 from kvstore.base.errors import Forbidden, NotFound
 from kvstore.base.text import bytes_text
@@ -29,6 +27,8 @@ from kvstore.remote import failure
 from kvstore.remote.failure import CommandFailed
 from kvstore.remote.rest import NotReached, Rest
 from kvstore.remote.shard_routes import field_bytes
+from kvstore.server.api.dashboard.snapshot import quantile_ms
+from kvstore.server.api.dashboard.standing import TROUBLES
 
 ROUNDS = 7  # samples per measurement; the median is reported
 _BUCKET = re.compile(r'^(kvstore_\w+)_bucket\{le="([^"]+)"\} (\S+)$', re.MULTILINE)

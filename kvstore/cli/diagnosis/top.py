@@ -11,8 +11,6 @@ from typing import TYPE_CHECKING, Any, Literal
 
 import click
 
-from kvstore.api.dashboard.standing import SEVERE, TROUBLES, Trouble
-from kvstore.api.dashboard.warn_levels import is_short_of_space
 from kvstore.base import documents
 from kvstore.base.documents.verdict import VerdictState
 from kvstore.base.text import bytes_text, counted, duration_text
@@ -23,6 +21,8 @@ from kvstore.cli.diagnosis.observed import Observed, ShardSeen, look, watch
 from kvstore.cli.render import WIDE, print_json
 from kvstore.cli.target import Target, kvctl_command
 from kvstore.remote.rest import Report
+from kvstore.server.api.dashboard.standing import SEVERE, TROUBLES, Trouble
+from kvstore.server.api.dashboard.warn_levels import is_short_of_space
 
 if TYPE_CHECKING:
     from rich.console import RenderableType

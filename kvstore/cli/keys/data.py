@@ -83,7 +83,7 @@ keep_ttl_option = click.option("--keep-ttl", is_flag=True, help="Keep the TTL or
 
 
 def _parse_fence(text: str) -> Fence:
-    from kvstore.api.rest.fence import parse_fence  # deferred, to keep startup fast
+    from kvstore.server.api.rest.fence import parse_fence  # deferred, to keep startup fast
 
     try:
         return parse_fence(unquote_to_bytes(os.fsencode(text)))

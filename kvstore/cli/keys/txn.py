@@ -8,11 +8,9 @@ import click
 import msgspec
 
 from kvstore import operations as ops
-from kvstore.api.rest.txn_document import JSON_DOCUMENT, done_document, txn_of
 from kvstore.base.decoding import COMPRESSORS, decode_text, file_type
 from kvstore.base.errors import Invalid, TooLarge
 from kvstore.base.limits import KIB, REQUEST_BYTES_MAX, Limits
-from kvstore.base.long_work import finish
 from kvstore.base.text import counted
 from kvstore.cli.keys.data import fence_option
 from kvstore.cli.records import readable
@@ -21,6 +19,8 @@ from kvstore.cli.target import Target, kvctl_command
 from kvstore.operations.batches import Fence, fenced, unfenced
 from kvstore.remote import failure
 from kvstore.remote.failure import CommandFailed
+from kvstore.server.api.rest.txn_document import JSON_DOCUMENT, done_document, txn_of
+from kvstore.server.resources.long_work import finish
 
 
 @click.command(

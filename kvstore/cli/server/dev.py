@@ -17,7 +17,6 @@ import aiohttp
 import click
 
 from kvstore.base import documents
-from kvstore.base.config import EtcdAddress
 from kvstore.base.errors import StartRefused
 from kvstore.base.text import counted
 from kvstore.cli.cluster_status import NodeView, changes, node_view, shard_views
@@ -31,6 +30,7 @@ from kvstore.cli.server.dev_processes import (
 )
 from kvstore.cli.server.dev_security import DevSecurity
 from kvstore.cli.server.dev_view import LiveView, PlainView, View, what_to_try
+from kvstore.server.config.node import EtcdAddress
 from kvstore.system.child_process import describe_exit
 from kvstore.system.queued_output import queue_stream
 

@@ -21,10 +21,10 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
-from kvstore.base.config import EtcdAddress
 from kvstore.base.errors import StartRefused
 from kvstore.base.loopback import is_loopback
 from kvstore.cli.server.dev_security import UNSECURED, DevSecurity
+from kvstore.server.config.node import EtcdAddress
 from kvstore.system.child_process import signal_child, start_child
 from kvstore.system.private_files import FILE_MODE, make_private_directory
 

@@ -28,7 +28,7 @@ class DevSecurity:
     def check(self, host: str) -> None:
         """Raise StartRefused if nodes at `host` would reject the TLS files."""
         if self.tls_cert and self.tls_key and self.tls_ca:
-            from kvstore.transport.tls import NodeTls
+            from kvstore.server.transport.tls import NodeTls
 
             NodeTls(self.tls_cert, self.tls_key, self.tls_ca, host=host)
         elif self.tls_cert or self.tls_key or self.tls_ca:

@@ -9,7 +9,7 @@ from pathlib import Path
 
 from kvstore.base.errors import StartRefused
 from kvstore.base.limits import MIB
-from kvstore.base.memory import BUDGET_BYTES_DEFAULT, BUDGET_BYTES_MIN
+from kvstore.server.resources.memory import BUDGET_BYTES_DEFAULT, BUDGET_BYTES_MIN
 from kvstore.system import cgroups
 
 CGROUP_PART = 0.75

@@ -31,7 +31,7 @@ def _time(record: logging.LogRecord) -> str:
 
 
 def _short(logger: str) -> str:
-    return logger.removeprefix("kvstore.")
+    return logger.removeprefix("kvstore.").removeprefix("server.")
 
 
 def _one_line(text: str) -> str:

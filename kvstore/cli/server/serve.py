@@ -41,7 +41,7 @@ from kvstore.system.queued_output import dropped_lines, exit_now, limit_native_w
 
 if TYPE_CHECKING:
     from kvstore.node import Node
-    from kvstore.supervisor.host_plan import HostPlan
+    from kvstore.node.supervisor.host_plan import HostPlan
 
 log = logging.getLogger("kvstore.serve")
 
@@ -110,7 +110,7 @@ def serve(config_file: Path | None, **flags: Any) -> None:
         )
         logs.configure(node=settings.config.name, form=settings.log_format, level=settings.log_level)
         if os.environ.get(EXIT_WITH_STDIN):
-            from kvstore.supervisor.host_link import follow_parent
+            from kvstore.node.supervisor.host_link import follow_parent
 
             threading.Thread(target=follow_parent, name="parent-watch", daemon=True).start()
         code = _run(settings, supervised=True) if inherited else _run_host(_with_first_start_file(settings))
@@ -124,7 +124,7 @@ def serve(config_file: Path | None, **flags: Any) -> None:
 
 def _with_first_start_file(settings: ServeSettings) -> ServeSettings:
     """The nodes of a host share it, so it stays the same when --processes changes."""
-    from kvstore.meta.first_start import default_file
+    from kvstore.server.meta.first_start import default_file
 
     if settings.config.first_start_file or os.environ.get(NO_FIRST_START_FILE):
         return settings
@@ -145,12 +145,12 @@ async def _start_supervised(plan: HostPlan, place: int) -> asyncio.subprocess.Pr
 
 
 def _run_host(settings: ServeSettings) -> int:
-    from kvstore.supervisor import host_directory
+    from kvstore.node.supervisor import host_directory
 
     config = settings.config
     if settings.processes > 1:
-        from kvstore.supervisor.host_plan import plan_host
-        from kvstore.supervisor.supervisor import supervise
+        from kvstore.node.supervisor.host_plan import plan_host
+        from kvstore.node.supervisor.supervisor import supervise
 
         plan = plan_host(config, settings.processes, settings.values)
         with host_directory.locked(config.data, name=config.name, processes=settings.processes):
@@ -163,9 +163,9 @@ def _run_host(settings: ServeSettings) -> int:
 
 
 def _run(settings: ServeSettings, *, supervised: bool = False) -> int:
-    from kvstore.api.http.open_files import prepare_open_files
+    from kvstore.node.supervisor.host_directory import mark_removed
+    from kvstore.server.api.http.open_files import prepare_open_files
     from kvstore.storage.os_limits import explain_limit
-    from kvstore.supervisor.host_directory import mark_removed
 
     for warning in settings.warnings:
         log.warning(warning)
@@ -218,7 +218,7 @@ async def _serve(
     node: Node, guard: CrashGuard, stop_requested: asyncio.Future[Any], settings: ServeSettings, *, supervised: bool
 ) -> None:
     """Run the node until it has stopped, on request or because a file is damaged."""
-    from kvstore.supervisor.host_link import attend, start
+    from kvstore.node.supervisor.host_link import attend, start
     from kvstore.system.collector import Collector
 
     starting = asyncio.create_task(start(node) if supervised else node.start(), name="start")

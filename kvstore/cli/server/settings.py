@@ -15,18 +15,18 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 
-from kvstore.base.config import WILDCARD_HOSTS, NodeConfig, Phase, ReadMode, split_address
 from kvstore.base.decoding import decode_text
 from kvstore.base.errors import StartRefused
 from kvstore.base.limits import MIB
 from kvstore.base.policy_document import PolicyDocument
-from kvstore.base.security import refuse_open_node
 from kvstore.cli.server.host_memory import node_budget
 from kvstore.cli.server.initial_credentials import read_credentials
 from kvstore.cli.server.root_token_file import read_root_tokens
 from kvstore.cli.server.secret_file import read_secrets
 from kvstore.cli.sizes import parse_size
 from kvstore.cli.text_input import read_bounded
+from kvstore.server.config.node import WILDCARD_HOSTS, NodeConfig, Phase, ReadMode, split_address
+from kvstore.server.config.security import refuse_open_node
 
 _PASTED = {"\xa0": "a non-breaking space", "\u201c": "curly quotes", "```": "a Markdown code fence"}
 LOG_FORMATS = ("text", "json")

@@ -14,7 +14,6 @@ from prometheus_client import CollectorRegistry, ProcessCollector, start_http_se
 from prometheus_client.core import CounterMetricFamily
 from prometheus_client.registry import Collector
 
-from kvstore.base.config import split_address
 from kvstore.base.errors import KVError, StartRefused
 from kvstore.cli.durations import parse_seconds, parse_ttl
 from kvstore.cli.server import logs
@@ -24,6 +23,7 @@ from kvstore.cli.server.worker_process import WorkerProcess
 from kvstore.cli.target import new_event_loop, target_of, target_options
 from kvstore.client import forks
 from kvstore.remote import failure
+from kvstore.server.config.node import split_address
 from kvstore.system.queued_output import dropped_lines, queue_stream
 from kvstore.workflows.errors import WorkflowError
 from kvstore.workflows.worker import CONCURRENCY, CONCURRENCY_MAX, LEASE_SECONDS, SHUTDOWN_SECONDS, Worker

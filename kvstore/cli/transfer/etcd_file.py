@@ -16,8 +16,10 @@ from array import array
 from collections.abc import AsyncIterator, Iterator
 from typing import IO
 
-from kvstore.backup.changes import BLOCK_BYTES, Changes, Row, blocks_of, newest
-from kvstore.backup.scratch import Scratch, ScratchFailed
+from kvstore.backup_format.changes import BLOCK_BYTES, Changes, Row, blocks_of, newest
+from kvstore.backup_format.etcd_snapshot.contents import ROLES_BUCKET, USERS_BUCKET, Contents
+from kvstore.backup_format.etcd_snapshot.reader import BadSnapshot, Database, valid_metas
+from kvstore.backup_format.scratch import Scratch, ScratchFailed
 from kvstore.base.limits import (
     ETCD_REQUEST_BYTES_MAX,
     LONG_KEY_BYTES_MAX,
@@ -31,8 +33,6 @@ from kvstore.cli.records import readable
 from kvstore.cli.render import note, warn
 from kvstore.cli.text_input import TextInput, UnreadableInput
 from kvstore.cli.transfer.etcd_source import Header, Page, SourceKey
-from kvstore.etcd_snapshot.contents import ROLES_BUCKET, USERS_BUCKET, Contents
-from kvstore.etcd_snapshot.reader import BadSnapshot, Database, valid_metas
 from kvstore.operations.leases import LEASE_KEYS_MAX, LEASE_TTL_MS_MAX, SHARD_LEASES_MAX
 from kvstore.remote.failure import CommandFailed, describe_os_error
 from kvstore.system.threads import in_daemon_thread

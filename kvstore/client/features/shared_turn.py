@@ -1,4 +1,4 @@
-"""A `transact` call's place in the queue that all clients share (service/commit/turn_queue.py).
+"""A `transact` call's place in the queue that all clients share (server/service/commit/turn_queue.py).
 
 Invariant: no failure of the queue reaches the caller. The call then competes without a turn.
 """

@@ -19,7 +19,7 @@ from kvstore.storage.planes import BlockRange, block_ranges, in_ranges, plane_ra
 
 CRC_BYTES = 4
 RECORDS_MAX = 1_024
-SLICE_RECORDS_MAX = 256  # in a chunk that is read within one slice (base/long_work.py)
+SLICE_RECORDS_MAX = 256  # in a chunk that is read within one slice (server/resources/long_work.py)
 Pair = tuple[bytes, bytes]
 
 

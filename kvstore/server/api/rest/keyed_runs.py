@@ -1,0 +1,98 @@
+"""Applies a run's start, signal, cancellation or fork once for each Idempotency-Key, even if the run is deleted.
+
+Such a request reads, and then tries transactions until one commits. Those whose first condition is on the run are sent
+to its shard in the key's session, numbered from 1. A retry first recalls their results, and continues after them.
+
+Invariant: an attempt uses a number only after it has seen all lower ones fail, so at most one transaction commits.
+Invariant: a stored result may be that of another attempt's transaction, so only its success is used.
+"""
+
+from collections.abc import Awaitable, Callable, Iterable
+
+from kvstore.base.errors import DiskFull, SessionExpired
+from kvstore.operations import Condition, Get, Txn, TxnDone, TxnOperation, first_key
+from kvstore.operations.two_phase import Committed
+from kvstore.runs.errors import RunNotFound
+from kvstore.runs.keys import RunKeys
+from kvstore.server.api.rest.run_store import RunStore
+
+_REQUEST = Txn(0, [], [])  # one fingerprint for all: the first request wins, even if the payload differs
+
+
+class _AlreadyApplied(Exception):
+    """A transaction would commit, although an earlier attempt's has."""
+
+
+class KeyedRunStore(RunStore):
+    """Until `once` is called, it is a plain RunStore."""
+
+    _session = b""
+    _prefix = b""
+    _refused = b""
+    _seq = 1
+    _applied = False
+    _dropped: SessionExpired | None = None  # the earlier attempt's result is gone, so it may have committed
+
+    async def once(
+        self, session: bytes, run_id: str, perform: Callable[[], Awaitable[bool]], *, repeated: bool
+    ) -> bool:
+        """The result of `perform`, which is True if it commits. After an earlier commit, the result is `repeated`.
+
+        With `repeated` False, `perform` still runs, without writing, since it may have a conflict to report.
+        """
+        if not session:
+            return await perform()
+        keys = RunKeys(run_id)
+        self._session, self._prefix, self._refused = session, keys.prefix, keys.refused
+        await self._recall()
+        try:
+            if not (self._applied and repeated):
+                return await perform()
+        except _AlreadyApplied, RunNotFound:
+            if not self._applied:
+                raise
+        if self._dropped is not None:
+            raise self._dropped
+        return repeated
+
+    async def _recall(self) -> None:
+        while not self._applied:
+            try:
+                stored = await self._service.recall(
+                    self._keyspace, self._seq, self._prefix, timeout_ms=self._left_ms(), session=self._session,
+                    request=_REQUEST,
+                )  # fmt: skip
+            except SessionExpired as error:
+                self._applied, self._dropped = True, error
+                return
+            if stored is None:
+                return
+            done = stored.result if isinstance(stored, Committed) else stored
+            self._applied = isinstance(done, TxnDone) and done.failed is None
+            self._seq += 1
+
+    async def txn(
+        self, conditions: Iterable[Condition], then: Iterable[TxnOperation], otherwise: Iterable[TxnOperation], /
+    ) -> TxnDone:
+        conditions, then, otherwise = list(conditions), list(then), list(otherwise)
+        # The note that a run has refused a signal must not count as the signal.
+        if not (self._session and conditions and then) or first_key(then[0]) == self._refused:
+            return await super().txn(conditions, then, otherwise)
+        if not (self._applied or first_key(conditions[0]).startswith(self._prefix)):
+            return await super().txn(conditions, then, otherwise)  # a large fork is first stored under its own id
+        while True:
+            full: DiskFull | None = None
+            if not self._applied:
+                txn = Txn(self._seq, conditions, [Get(0, self._prefix), *then], results=False)  # routed by the Get
+                try:
+                    done = await self._commit(txn, self._session, _REQUEST)
+                except DiskFull as error:  # if a condition fails, the request needs no room
+                    full = error
+                else:
+                    self._seq += 1
+                    if done.failed is None:
+                        return done
+            if (done := await super().txn(conditions, [], otherwise)).failed is not None:
+                return done
+            if self._applied or full is not None:
+                raise full or _AlreadyApplied

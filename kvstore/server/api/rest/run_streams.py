@@ -1,0 +1,156 @@
+"""/v1/workflows/{keyspace}/{id}/streams/{name}: a run's stream, in pages or as server-sent events.
+
+Invariant: a message's `id` is its event's position, so Last-Event-ID resumes exactly after it, on any node.
+Invariant: a value that has been replaced is not sent, and a retry event only if the client may have such a value.
+Invariant: events are read only as fast as the client takes them.
+"""
+
+import asyncio
+from collections.abc import AsyncIterator, Callable, Sequence
+from contextlib import aclosing
+from functools import partial
+
+import msgspec
+from aiohttp import web
+
+from kvstore.base.errors import KVError
+from kvstore.base.limits import Limits
+from kvstore.operations import Found, Page
+from kvstore.runs import streams
+from kvstore.runs.limits import EVENT_OVERHEAD_BYTES, STREAM_PAGE_MAX, STREAM_POSITION_MAX
+from kvstore.runs.store import require
+from kvstore.runs.views import StreamEnd, StreamEvent, StreamPage, event_of, to_json, value_of
+from kvstore.server.api.http.body import BodyReader
+from kvstore.server.api.http.encoding import document
+from kvstore.server.api.http.identity import caller_of
+from kvstore.server.api.http.problems import problem_of
+from kvstore.server.api.http.sse import KEEPALIVE, RETRY, message
+from kvstore.server.api.rest.arguments import (
+    decode_name,
+    decode_percent,
+    flag_in,
+    integer,
+    integer_in,
+    segment_of,
+    timeout_of,
+)
+from kvstore.server.api.rest.ranges import RangeEndpoint
+from kvstore.server.api.rest.run_requests import RunRequests, text_of
+from kvstore.server.api.rest.run_store import RunStore
+from kvstore.server.api.rest.watch import CHUNK_BYTES, KEEPALIVE_SECONDS, WatchEndpoint, Write
+from kvstore.server.service.protocol import DataService, EventSource
+
+
+class RunStreamEndpoint(RunRequests):
+    def __init__(
+        self, service: DataService, ranges: RangeEndpoint, watches: WatchEndpoint, *, limits: Limits, bodies: BodyReader
+    ) -> None:
+        super().__init__(service, ranges, limits=limits, bodies=bodies)
+        self._watches = watches
+
+    async def page(self, request: web.Request) -> web.Response:
+        store, query = self._begin(request, "read", "after", "limit", "replaced")
+        after = integer_in(query, "after", 0, low=0, high=STREAM_POSITION_MAX)
+        limit = integer_in(query, "limit", STREAM_PAGE_MAX, low=1, high=STREAM_PAGE_MAX)
+        replaced, names = flag_in(query, "replaced"), _names(request)
+        run, events, more = await streams.read(store, *names, after, limit)
+        body = to_json(StreamPage(events=[], position=after + len(events), more=more, status=run.status))
+        if not replaced:
+            (sieve := streams.Sieve(after)).note(events)
+            if more:
+                await sieve.read_ahead(store, *names)
+            events = [one for one in events if sieve.passes(*one)]
+        body["events"] = [msgspec.structs.asdict(event) async for part in _decoded(events) for event in part]
+        return document(request, body)
+
+    async def follow(self, request: web.Request) -> web.StreamResponse:
+        """Last-Event-ID takes precedence, because an EventSource reconnects with its original URL."""
+        store, query = self._begin(request, "read", "after")
+        after = integer_in(query, "after", 0, low=0, high=STREAM_POSITION_MAX)
+        if last := request.headers.get("Last-Event-ID"):
+            after = integer(last, "Last-Event-ID", low=0, high=STREAM_POSITION_MAX)
+        keyspace, (run_id, name) = decode_name(segment_of(request, 3), "keyspace"), _names(request)
+        service = self._service.acting_for(caller_of(request))
+        source = _Source(service, self._ranges, keyspace, timeout_of(request, query, self._limits))
+        async with aclosing(_Feed(streams.Follower(run_id, name, after), source, after)) as feed:
+            await require(store, run_id)
+            return await self._watches.serve(request, keyspace, feed.relay, feed.closing)
+
+
+class _Feed:
+    def __init__(self, follower: streams.Follower, source: streams.Source, after: int) -> None:
+        self._follower = follower
+        self._source = source
+        self._after = after
+
+    async def relay(self, write: Write) -> bytes:
+        await write(b"id: %d\n%s" % (self._after, RETRY), 0)
+        while (run := self._follower.stopped) is None:
+            try:
+                async with asyncio.timeout(KEEPALIVE_SECONDS):
+                    events = await self._follower.next(self._source)
+            except KVError as error:
+                return self.closing(error)
+            except TimeoutError:
+                await write(KEEPALIVE, 0)
+                continue
+            events = [one for one in events if self._follower.sieve.passes(*one)]
+            held = sum(len(event.value or b"") for _, event in events)
+            async for part in _decoded(events):
+                await write(b"".join(b"id: %d\n%s" % (one.position, message(one.kind, one)) for one in part), held)
+            del events
+        return message("end", to_json(StreamEnd(status=run.status, error=run.error)))
+
+    def closing(self, error: KVError) -> bytes:
+        body = problem_of(error).body
+        assert isinstance(body, bytes)
+        return message("error", msgspec.Raw(body))
+
+    async def aclose(self) -> None:
+        await self._follower.close()
+
+
+class _Source:
+    """Each read has a deadline of its own, since the response has none. `service` must already act for the caller."""
+
+    def __init__(self, service: DataService, ranges: RangeEndpoint, keyspace: str, timeout_ms: int) -> None:
+        self._store: Callable[[], RunStore] = partial(RunStore, service, ranges, keyspace, timeout_ms)
+        self._watch = partial(service.watch, keyspace, timeout_ms=timeout_ms)
+
+    async def get_record(self, key: bytes, /) -> Found | None:
+        return await self._store().get_record(key)
+
+    async def scan_page(self, *, start: bytes, end: bytes, limit: int, reverse: bool) -> Page:
+        return await self._store().scan_page(start=start, end=end, limit=limit, reverse=reverse)
+
+    async def watch(self, start: bytes, end: bytes) -> _Changes:
+        return _Changes(await self._watch(start, end))
+
+
+class _Changes:
+    def __init__(self, source: EventSource) -> None:
+        self._source = source
+
+    async def next(self) -> Sequence[streams.Change]:
+        return [(event.key, event.value) for event in await self._source.next() if event.type != "progress"]
+
+    async def close(self) -> None:
+        self._source.close()
+
+
+async def _decoded(events: list[streams.Numbered]) -> AsyncIterator[list[StreamEvent]]:
+    """With values as JSON types, and in parts, because this event loop also drives Raft."""
+    part, size = [], 0
+    for position, event in events:
+        part.append(event_of(position, event, lambda data: to_json(value_of(data))))
+        if (size := size + len(event.value or b"") + EVENT_OVERHEAD_BYTES) >= CHUNK_BYTES:
+            yield part
+            part, size = [], 0
+            await asyncio.sleep(0)
+    if part:
+        yield part
+
+
+def _names(request: web.Request) -> tuple[str, str]:
+    run_id = text_of(decode_percent(segment_of(request, 4), "run id"), "run id")
+    return run_id, text_of(decode_percent(segment_of(request, 6), "name"), "name")

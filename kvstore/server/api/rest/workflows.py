@@ -1,0 +1,132 @@
+"""/v1/workflows/{keyspace}: list, start, show, signal, cancel, retry, fork and delete workflow runs.
+
+Invariant: runs are read and written as the caller, so these routes allow nothing that /v1/kv would refuse.
+"""
+
+import secrets
+from functools import partial
+
+import msgspec
+from aiohttp import web
+from msgspec import UNSET
+from msgspec.structs import replace
+
+from kvstore.base.errors import Invalid
+from kvstore.base.time_corrections import UNCORRECTED
+from kvstore.runs import control, fork, queries, traces
+from kvstore.runs.limits import LIST_RUNS_MAX
+from kvstore.runs.records import Run
+from kvstore.runs.tags import parse_tags
+from kvstore.runs.transitions import new_run
+from kvstore.runs.views import to_json
+from kvstore.server.api.http.encoding import Format, document, format_of
+from kvstore.server.api.http.identity import caller_of
+from kvstore.server.api.rest.arguments import (
+    decode_percent,
+    flag_in,
+    integer_in,
+    segment_of,
+    session_of,
+)
+from kvstore.server.api.rest.run_documents import ForkRun, SignalRun, StartRun, detail_document, published_document
+from kvstore.server.api.rest.run_requests import PAGE_DEFAULT, RunRequests, text_of
+
+
+class WorkflowEndpoint(RunRequests):
+    async def listing(self, request: web.Request) -> web.Response:
+        texts: list[bytes] = []
+        store, query = self._begin(request, "read", "status", "name", "tag", "cursor", "limit", tag=texts)
+        tags = parse_tags(text_of(text, "tag") for text in texts)
+        filters = {name: text_of(query[name], name) for name in ("status", "name", "cursor") if name in query}
+        limit = integer_in(query, "limit", PAGE_DEFAULT, low=1, high=LIST_RUNS_MAX)
+        return document(request, to_json(await queries.list_runs(store, tags=tags, limit=limit, **filters)))
+
+    async def show(self, request: web.Request) -> web.Response:
+        store, _ = self._begin(request, "read")
+        digits = format_of(request) is Format.JSON
+        return document(request, await detail_document(store, _run_id(request), digits=digits))
+
+    async def published(self, request: web.Request) -> web.Response:
+        store, _ = self._begin(request, "read")
+        name = text_of(decode_percent(segment_of(request, 6), "name"), "name")
+        return document(request, await published_document(store, _run_id(request), name))
+
+    async def start(self, request: web.Request) -> web.Response:
+        store, _ = self._begin(request, "write")
+        default_id, body = _default_id(request), await self._body(request, StartRun)
+        run = self._new_run(request, body.id or default_id, body)
+        start = partial(control.start, store, run, body.payload())
+        created = await store.once(_session(request, "start", run.id, run.name), run.id, start, repeated=False)
+        return document(request, {"id": run.id, "created": created}, status=201 if created else 200)
+
+    async def signal(self, request: web.Request) -> web.Response:
+        store, _ = self._begin(request, "write")
+        default_id, body = _default_id(request), await self._body(request, SignalRun)
+        run_id, signal_id, start = _run_id(request), body.signal_id or default_id, None
+        if isinstance(body.start, StartRun):
+            if (body.start.id or run_id) != run_id:
+                raise Invalid("the id in start differs from the one in the path: omit it")
+            start = self._new_run(request, run_id, body.start), body.start.payload()
+        send = partial(
+            control.signal, store, run_id, body.name, body.payload(), signal_id=signal_id, now=self._now(), start=start
+        )
+        created = await store.once(_session(request, "signal", run_id, signal_id), run_id, send, repeated=False)
+        return document(request, {"id": run_id, "signal_id": signal_id, "created": created})
+
+    async def cancel(self, request: web.Request) -> web.Response:
+        store, query = self._begin(request, "write", "force")
+        await self._bodies.require_empty(request)
+        run_id, force = _run_id(request), flag_in(query, "force")
+        cancel = partial(control.cancel, store, run_id, now=self._now(), force=force)
+        session = _session(request, "force" if force else "cancel", run_id)
+        requested = await store.once(session, run_id, cancel, repeated=True)
+        return document(request, {"id": run_id, "cancel_requested": requested})
+
+    async def retry(self, request: web.Request) -> web.Response:
+        store, query = self._begin(request, "write", "force")
+        await self._bodies.require_empty(request)
+        run_id = _run_id(request)
+        with store.several_writes():
+            await control.retry(store, run_id, now=self._now(), force=flag_in(query, "force"))
+        return document(request, {"id": run_id})
+
+    async def fork(self, request: web.Request) -> web.Response:
+        store, _ = self._begin(request, "write")
+        source, body = _run_id(request), await self._body(request, ForkRun)
+        run_id = body.id or fork.default_id(source, _default_id(request))
+        chosen = fork.Fork(source, body.from_step, run_id, None if body.version is UNSET else body.version, body.force)
+        start = partial(fork.start, store, chosen, nonce=secrets.token_hex(8), now=self._now(), trace=_trace(request))
+        created = await store.once(_session(request, "fork", source, run_id), source, start, repeated=False)
+        return document(request, {"id": run_id, "created": created}, status=201 if created else 200)
+
+    async def delete(self, request: web.Request) -> web.Response:
+        store, query = self._begin(request, "write", "force")
+        await self._bodies.require_empty(request)
+        run_id = _run_id(request)
+        with store.several_writes():
+            deleted = await control.delete(store, run_id, now=self._now(), force=flag_in(query, "force"))
+        return document(request, {"id": run_id, "deleted": deleted})
+
+    def _new_run(self, request: web.Request, run_id: str, body: StartRun) -> Run:
+        run = replace(new_run(run_id, body.name, nonce=secrets.token_hex(8), now=self._now()), noted=True)
+        return body.options().apply(replace(run, trace=_trace(request)))
+
+
+def _trace(request: web.Request) -> str:
+    parent, states = request.headers.get("traceparent", ""), request.headers.getall("tracestate", ())
+    return traces.from_headers(parent, ",".join(states))
+
+
+def _default_id(request: web.Request) -> str:
+    """The id of a new run or signal. With an Idempotency-Key, every node derives the same one for a caller."""
+    return session_of(request, f"workflows/{caller_of(request).name}", UNCORRECTED).id.hex() or secrets.token_hex(16)
+
+
+def _session(request: web.Request, *subject: str) -> bytes:
+    """Empty without an Idempotency-Key. One key may serve several runs and kinds of request."""
+    scope = msgspec.json.encode([caller_of(request).name, *subject]).decode()
+    return session_of(request, f"runs/{scope}", UNCORRECTED).id
+
+
+def _run_id(request: web.Request) -> str:
+    return text_of(decode_percent(segment_of(request, 4), "run id"), "run id")

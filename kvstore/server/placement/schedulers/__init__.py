@@ -1,0 +1,44 @@
+"""The schedulers: pure functions from the view to plans, one per module. Read repair first.
+
+A scheduler is a generator. The caller starts each plan (`View.begin`) before requesting the next, so every decision
+accounts for the previous ones. It stops when there is nothing to do or a concurrency limit is reached.
+
+    repair      fixes lost, missing and surplus replicas and interrupted additions, in the meta group too
+    drain       moves leaders, then replicas, off draining nodes; `make_room` moves replicas off filling disks
+    spread      separates replicas across zones and hosts
+    split       splits large or busy shards
+    scatter     spreads selected shards over all nodes, on request
+    merge       merges small, idle neighbours
+    replicas    balances replica counts, then bytes
+    leaders     balances leader counts
+    load        separates hot shards
+    regroup     moves shards onto few sets of nodes
+
+Invariant: schedulers run in this order, and none makes a move that an earlier one would undo, so placement converges.
+"""
+
+from collections.abc import Callable, Iterator
+
+from kvstore.server.placement.model.operators import Plan
+from kvstore.server.placement.model.view import View
+from kvstore.server.placement.schedulers.drain import drain, make_room
+from kvstore.server.placement.schedulers.leaders import balance_leaders
+from kvstore.server.placement.schedulers.load import balance_load
+from kvstore.server.placement.schedulers.merge import merge
+from kvstore.server.placement.schedulers.regroup import regroup
+from kvstore.server.placement.schedulers.repair import repair
+from kvstore.server.placement.schedulers.replicas import balance_bytes, balance_replicas
+from kvstore.server.placement.schedulers.scatter import scatter
+from kvstore.server.placement.schedulers.split import split
+from kvstore.server.placement.schedulers.spread import spread
+
+Scheduler = Callable[[View], Iterator[Plan]]
+
+ESSENTIAL: tuple[Scheduler, ...] = (repair, drain, make_room, spread, split, scatter)
+"""Always enabled."""
+BALANCING: tuple[Scheduler, ...] = (merge, balance_replicas, balance_bytes, balance_leaders, balance_load, regroup)
+"""Enabled by the `rebalance` setting."""
+
+
+def schedulers_of(view: View) -> tuple[Scheduler, ...]:
+    return (*ESSENTIAL, *BALANCING) if view.thresholds.rebalance else ESSENTIAL
