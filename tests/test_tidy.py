@@ -53,6 +53,13 @@ def _check_tidy(path: Path) -> None:
         assert found is None, f"line {text[: found.start()].count(chr(10)) + 1}: {found.group()} ({why})"
 
 
+def test_each_package_says_what_to_read_first() -> None:
+    guides = {
+        path: ast.get_docstring(ast.parse(path.read_text())) or "" for path in ROOT.glob("kvstore/**/__init__.py")
+    }
+    assert [path for path, guide in guides.items() if not re.search(r"\bRead\b[^:]*?\bfirst\b", guide)] == []
+
+
 def test_no_access_error_is_taken_for_absence() -> None:
     """These calls answer "no" on errors, and on other ones in each Python. Use kvstore/system/presence.py."""
     swallowing = re.compile(

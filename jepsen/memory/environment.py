@@ -1,6 +1,6 @@
 """A transactional ordered map that implements the subset of LMDB used by the stores.
 
-A transaction takes effect when it commits. `memory.MemoryDisk` decides when that happens and what a crash loses.
+A transaction takes effect when it commits. `stores.MemoryDisk` decides when that happens and what a crash loses.
 
 Invariant: a read transaction sees the state that was committed when it began.
 Invariant: at most one write transaction is open. It sees its own writes, and aborting it undoes them.

@@ -1,6 +1,6 @@
 """An in-process transport with seeded faults, for simulations and tests.
 
-It implements `protocol` and mimics TCP. Delivery is ordered within a connection, and data in flight survives the
+It implements `transport.protocol`, like TCP. Delivery is ordered within a connection, and data in flight survives the
 sender's crash. Data sent into a partition arrives late if the partition heals in time; otherwise the connection times
 out. Only a dead process triggers crash detection. `loss` drops whole frames, as a full queue would.
 

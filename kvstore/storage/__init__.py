@@ -1,7 +1,7 @@
 """A node's disk: the Raft logs of all groups (`log`) and the data of all shards (`state`).
 
 Read `protocol` first (the contract), then `writer` (group commit). `keys` and `records` define the disk format, and
-`memory` runs the same stores without a disk. See docs/internals/storage.md.
+`inventory` proves what is absent from it. jepsen/memory runs the stores without a disk. See docs/internals/storage.md.
 
 Invariant: a write is reported durable only after fsync returns. A failed commit stops the process.
 Invariant: every record has a checksum that covers its key and is verified before use.

@@ -1,4 +1,6 @@
-"""Sets up the process that a node or command runs in: the interpreter, child processes and file permissions.
+"""What any of the programs needs from Python and Linux: garbage collection, child processes, private files, retries.
 
 Read first: collector.
+
+Invariant: nothing here knows of the store.
 """

@@ -1,8 +1,7 @@
 """Real clusters for tests and benchmarks.
 
 Read first: local_cluster (`LocalCluster` and `ThreadedCluster` run nodes in this process), then process_cluster
-(`ProcessCluster` runs one process per node). checked_load has a workload that detects lost and duplicated writes.
-polling has `until` and `eventually`, which wait for a condition.
+(`ProcessCluster` runs one process per node). polling has `until` and `eventually`, which wait for a condition.
 
 Invariant: nodes listen on loopback and stop when the cluster's context exits.
 Invariant: this package imports neither kvstore.cli nor jepsen.

@@ -1,4 +1,4 @@
 """kvctl's commands that back up, restore, rewind and recover a cluster: their options, and what they print.
 
-The packages backup, archive, restore, rewind and recovery do the work.
+Read first: backup, then storage_options. kvstore/backups and server/recovery do the work.
 """

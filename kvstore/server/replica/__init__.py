@@ -1,6 +1,6 @@
 """One Raft group on this node: its Raft core, shard state and waiting requests. multiraft/ drives all groups.
 
-Read replica.py first. Imports go from a line of this table to earlier lines, and never to kvstore/server/multiraft:
+Read replica.py first. Imports go from a line of this table to earlier lines, and never to multiraft/:
 
     admission, backlog                           what work costs, and how much of it may wait
     requests, proposals, read_queue              requests and the queues in which they wait

@@ -1,8 +1,7 @@
 """The peer transport: Raft messages, crash detection and snapshot streams.
 
 Read first: protocol (the contract), frames (encoding), hello (handshake), connection (one link), peer_link (all links),
-snapshot_stream. `memory` implements the contract without sockets, and tests/server/transport/test_conformance.py runs
-on both. See docs/internals/peers.md.
+snapshot_stream. jepsen/memory/transport implements the contract without sockets. See docs/internals/peers.md.
 
 Invariant: messages may be lost, but arrive in order within one connection.
 Invariant: every queue, table and task count has a bound in `settings`, and every wait on a peer has a timeout.

@@ -5,8 +5,8 @@
     leaders -> follower -----+
     `recent` or history -> catch_up -> watchers that are listing, resuming or slow
 
-Read `hub` (opening, limits and access), then `feed` and `catch_up`. A Delta is true whoever reported it, so sources may
-overlap or change at any time.
+Read first: hub (opening, limits and access), then feed and catch_up. A Delta is true whoever reported it, so sources
+may overlap or change at any time.
 
 Invariant: a position advances only over a Delta that continues it, so no change is lost or repeated.
 Invariant: nothing is queued for a watcher that is not ready. It keeps only its position.
