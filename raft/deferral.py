@@ -1,6 +1,6 @@
 """Lets a busy leader batch the followers' work that no commit waits for.
 
-The voters that the last commit did not need become *standbys*, which receive entries in batches. The other followers
+The voters that the last commit did not need are *deferred*: they receive entries in batches. The other followers
 receive each entry at once, but learn the commit index once per batch, so they usually only store and acknowledge, and
 apply entries in runs. A batch is released when it is full or BATCH_TICKS old, and when something waits for a follower.
 
@@ -19,19 +19,19 @@ BATCH_TICKS = 4
 """On a node with many busy groups, each has only an entry or two per tick."""
 
 TURN_ENTRIES = 64
-"""Entries after which standbys may be chosen again, so that races are a small part of the work."""
+"""Entries after which the deferred followers may be chosen again, so that races are a small part of the work."""
 
 RACE_ENTRIES = 3
-"""Entries sent to all followers between two deferrals, so that former standbys compete on equal terms."""
+"""Entries sent to all followers between two deferrals, so that the deferred ones compete on equal terms."""
 
 _REPLICATE = ProgressState.REPLICATE
 
 
 class Deferral:
-    __slots__ = ("_bytes", "_first", "_idle_ticks", "_index", "_log", "_tick_index", "_ticks", "commit", "standbys")
+    __slots__ = ("_bytes", "_first", "_idle_ticks", "_index", "_log", "_tick_index", "_ticks", "commit", "deferred")
 
-    def __init__(self, log: RaftLog, standbys: list[int]) -> None:
-        self.standbys = standbys
+    def __init__(self, log: RaftLog, deferred: list[int]) -> None:
+        self.deferred = deferred
         self._log = log
         self._first = log.last_index
         self._tick_index = 0  # the last index at the previous tick
@@ -42,7 +42,7 @@ class Deferral:
     def release(self) -> None:
         """Let the next appends carry everything up to now."""
         self.commit = self._log.commit  # the commit index that appends carry
-        self._index = self._log.last_index  # standbys are due the entries up to here
+        self._index = self._log.last_index  # the deferred followers are due the entries up to here
         self._bytes = self._ticks = 0
 
     @property
@@ -66,17 +66,17 @@ class Deferral:
         return due
 
     def is_over(self, *, may_race: bool) -> bool:
-        """Whether the group is stalled or idle, or it is time to choose the standbys again. Ask before `tick`."""
+        """Whether the group is stalled or idle, or it is time to choose whom to defer again. Ask before `tick`."""
         log = self._log
         if log.commit < self._tick_index or self._idle_ticks >= BATCH_TICKS:
             return True
         return may_race and log.last_index - self._first >= TURN_ENTRIES
 
-    def can_wait(self, standby: Progress, news_index: int) -> bool:
-        """Whether the standby is replicating and was sent everything that is due."""
+    def can_wait(self, follower: Progress, news_index: int) -> bool:
+        """Whether a deferred follower is replicating and was sent everything that is due."""
         return (
-            standby.next > self._index
-            and standby.state is _REPLICATE
-            and not standby.append_due
-            and not standby.wants_commit(news_index)
+            follower.next > self._index
+            and follower.state is _REPLICATE
+            and not follower.append_due
+            and not follower.wants_commit(news_index)
         )

@@ -45,7 +45,7 @@ def flush(core: Core) -> None:
         deferral = lead.deferral
         commit = core.log.commit if deferral is None else deferral.commit
         for peer_id, progress in core.tracker.peers:
-            if deferral is None or peer_id not in deferral.standbys or not deferral.can_wait(progress, lead.news_index):
+            if deferral is None or peer_id not in deferral.deferred or not deferral.can_wait(progress, lead.news_index):
                 send_appends(core, peer_id, progress, commit)
     if read_only.waiting and core.has_term_commit and read_only.can_start:
         _send_round(core, read_index=core.log.commit, of_tick=lead.beat_due)
@@ -57,13 +57,13 @@ def flush(core: Core) -> None:
 
 
 def start_deferral(core: Core, lead: LeaderState) -> None:
-    """Make standbys of the voters that the latest commit did not need, if there are any."""
+    """Defer the voters that the latest commit did not need, if there are any."""
     log = core.log
     if log.commit < lead.defer_from or lead.transfer_target != NO_REPLICA or lead.pending_conf_index > log.applied:
         return
-    standbys = [peer_id for peer_id, one in core.tracker.peers if peer_id in lead.unneeded and not one.is_learner]
-    if standbys:
-        lead.deferral = Deferral(log, standbys)
+    deferred = [peer_id for peer_id, one in core.tracker.peers if peer_id in lead.unneeded and not one.is_learner]
+    if deferred:
+        lead.deferral = Deferral(log, deferred)
 
 
 def send_appends(core: Core, peer_id: int, progress: Progress, commit: int) -> None:
@@ -214,7 +214,7 @@ def tick_leader(core: Core) -> None:
     core.election_elapsed += 1
     core.heartbeat_elapsed += 1
     if lead.deferral is not None:
-        # Standbys are chosen again at an election timeout, in case they have become the faster followers.
+        # The deferred followers are chosen again at an election timeout, in case they have become the faster ones.
         if lead.deferral.is_over(may_race=core.election_elapsed >= config.election_ticks):
             lead.end_deferral()
         elif lead.deferral.tick():

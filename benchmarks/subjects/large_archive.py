@@ -14,9 +14,9 @@ from benchmarks.processes import output_of
 from benchmarks.report import Table, number
 from benchmarks.run import ROOT, Run
 from benchmarks.synthetic_archive import Cost, Shape, write_checksums
+from kvstore.backups.archive.chain_maintenance import REBASE_PIECES
 from kvstore.backups.archive.cuts import PIECE
 from kvstore.backups.archive.setup import Options
-from kvstore.backups.archive.upkeep import REBASE_PIECES
 
 WIDTH = 50  # shards in all
 TASKS = {

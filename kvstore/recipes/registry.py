@@ -11,7 +11,7 @@ from contextlib import AsyncExitStack
 from kvstore.client import Client, Event, Invalid, Item, KVError, Lease, SyncClient
 from kvstore.recipes.arguments import checked_name, encoded
 from kvstore.recipes.bridge import Recipe, Resource, bridged
-from kvstore.recipes.mirror import follow
+from kvstore.recipes.local_copy import follow
 from kvstore.recipes.tasks import first, spawn, stop, while_leased
 from kvstore.recipes.view import View
 

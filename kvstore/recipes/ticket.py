@@ -28,7 +28,7 @@ from kvstore.client import (
     Scan,
     Timeout,
 )
-from kvstore.recipes.mirror import Records, follow
+from kvstore.recipes.local_copy import Records, follow
 from kvstore.recipes.tasks import first, spawn, stop, while_leased
 
 FRONT = 3  # tickets that watch the whole queue, including the holder's

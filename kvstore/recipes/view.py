@@ -7,7 +7,7 @@ from typing import Self
 from kvstore.client import Client, Event, SyncClient
 from kvstore.recipes.arguments import checked_timeout
 from kvstore.recipes.bridge import Resource, bridged
-from kvstore.recipes.mirror import Records, follow
+from kvstore.recipes.local_copy import Records, follow
 from kvstore.recipes.tasks import spawn, stop
 
 

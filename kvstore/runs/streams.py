@@ -116,7 +116,7 @@ class Sieve:
             self._passed[event.step] = position
 
 
-class Follower:
+class StreamTail:
     """Reads what is stored, and then follows a watch of the run's record and the chunks.
 
     Invariant: `sieve` knows the marks up to the stream's end, as of the time when `next` obtained its events.

@@ -21,8 +21,8 @@ SLICE_SECONDS_MAX = 0.01
 GRACE_SECONDS = 0.001
 
 
-class Pace(Protocol):
-    """The pacing interface of long jobs; see `Pacer` and `FreePacer`."""
+class JobPacer(Protocol):
+    """The pacing interface of long jobs; see `GilPacer` and `FreePacer`."""
 
     released: bool
 
@@ -34,7 +34,7 @@ class Pace(Protocol):
     def resume(self) -> None: ...
 
 
-class Pacer:
+class GilPacer:
     def __init__(self, loop: asyncio.AbstractEventLoop) -> None:
         self._loop = loop
         self._granted = threading.Semaphore(0)

@@ -10,7 +10,7 @@ from kvstore.client import Client, Found, Page, Watch
 from kvstore.recipes.bridge import Resource
 from kvstore.runs.limits import STREAM_PAGE_MAX
 from kvstore.runs.records import Failure
-from kvstore.runs.streams import Change, Follower, Numbered
+from kvstore.runs.streams import Change, Numbered, StreamTail
 from kvstore.runs.views import StreamEvent, event_of
 from kvstore.workflows.errors import STOPPED_BY, StreamReplaced
 
@@ -36,7 +36,7 @@ class RunStream[T](Resource[Any]):
     ) -> None:
         super().__init__(kv)
         self.position = after  # `after=` resumes here
-        self._follower = Follower(run_id, name, after)
+        self._tail = StreamTail(run_id, name, after)
         self._subject = f"stream {name!r} of run {run_id!r}"
         self._timeout = timeout
         self._decode = decode
@@ -71,7 +71,7 @@ class RunStream[T](Resource[Any]):
         """Returns whether the next unread event is a valid value. Raises StreamReplaced."""
         while self._unread:
             position, event = self._unread[0]
-            if self._follower.sieve.passes(position, event):
+            if self._tail.sieve.passes(position, event):
                 if event.value is not None:
                     return True
                 raise StreamReplaced(
@@ -84,7 +84,7 @@ class RunStream[T](Resource[Any]):
         return False
 
     def _ended(self) -> bool:
-        return self._closed or self._follower.stopped is not None
+        return self._closed or self._tail.stopped is not None
 
     def _next(self) -> StreamEvent:
         self._blocking()
@@ -101,9 +101,9 @@ class RunStream[T](Resource[Any]):
         """The position passes a value that cannot be decoded, so that the caller may go on after the error."""
         if self._unread:
             self.position, event = self._unread.popleft()
-            self._follower.sieve.admit(self.position, event)
+            self._tail.sieve.admit(self.position, event)
             return event_of(self.position, event, self._decode)
-        if (run := self._follower.stopped) is not None and run.status != "completed" and not self._closed:
+        if (run := self._tail.stopped) is not None and run.status != "completed" and not self._closed:
             raise STOPPED_BY[run.status](run.id, run.error and self._show(run.error))
         raise end
 
@@ -112,11 +112,11 @@ class RunStream[T](Resource[Any]):
             return
         try:
             async with asyncio.timeout(self._timeout):
-                self._unread.extend(await self._follower.next(_Source(kv)))
+                self._unread.extend(await self._tail.next(_Source(kv)))
         except TimeoutError:
             raise TimeoutError(f"{self._subject} had nothing new within {self._timeout:g} s") from None
-        if self._follower.stopped is not None:
-            await self._follower.close()
+        if self._tail.stopped is not None:
+            await self._tail.close()
 
     async def _open(self, kv: Client) -> None:
         """The first read opens the watch."""
@@ -124,7 +124,7 @@ class RunStream[T](Resource[Any]):
     async def _close(self, kv: Client) -> None:
         self._closed = True
         self._unread.clear()
-        await self._follower.close()
+        await self._tail.close()
 
 
 class StreamEvents:

@@ -9,8 +9,8 @@ from kvstore.client.retry import (
     BACKOFF_SECONDS_MAX,
     BACKOFF_SECONDS_MIN,
     HUNT_SECONDS_MAX,
-    Pace,
-    Verdict,
+    LeaderSearch,
+    Reaction,
     backoff_seconds,
     error_of,
     final_error,
@@ -21,24 +21,24 @@ from kvstore.client.retry import (
 @pytest.mark.parametrize("code", list(Code))
 def test_each_code_is_judged_by_its_row(code: Code) -> None:
     expected = {
-        Retry.NEVER: Verdict.RAISE,
-        Retry.REROUTE: Verdict.REROUTE,
-        Retry.BACKOFF: Verdict.BACKOFF,
+        Retry.NEVER: Reaction.RAISE,
+        Retry.REROUTE: Reaction.REROUTE,
+        Retry.BACKOFF: Reaction.BACKOFF,
     }[CODES[code].retry]
     if code is Code.UNAUTHENTICATED:
-        expected = Verdict.BACKOFF  # the token file may hold a new token
+        expected = Reaction.BACKOFF  # the token file may hold a new token
     assert judge(code, uncertain=True, crowd=False, applied=False) is expected
 
 
 def test_the_exceptions_to_the_rows() -> None:
-    assert judge(Code.SESSION_EXPIRED, uncertain=False, crowd=False, applied=True) is Verdict.RESTAMP
-    assert judge(Code.SESSION_EXPIRED, uncertain=True, crowd=False, applied=True) is Verdict.RAISE
-    assert judge(Code.INVALID, uncertain=False, crowd=True, applied=False) is Verdict.DIVIDE
-    assert judge(Code.TOO_LARGE, uncertain=True, crowd=True, applied=False) is Verdict.DIVIDE
-    assert judge(Code.INVALID, uncertain=False, crowd=False, applied=True) is Verdict.RESTAMP
-    assert judge(Code.INVALID, uncertain=True, crowd=False, applied=True) is Verdict.BACKOFF
-    assert judge(Code.FORBIDDEN, uncertain=False, crowd=True, applied=False) is Verdict.DIVIDE
-    assert judge(999, uncertain=False, crowd=True, applied=False) is Verdict.RAISE
+    assert judge(Code.SESSION_EXPIRED, uncertain=False, crowd=False, applied=True) is Reaction.RESTAMP
+    assert judge(Code.SESSION_EXPIRED, uncertain=True, crowd=False, applied=True) is Reaction.RAISE
+    assert judge(Code.INVALID, uncertain=False, crowd=True, applied=False) is Reaction.DIVIDE
+    assert judge(Code.TOO_LARGE, uncertain=True, crowd=True, applied=False) is Reaction.DIVIDE
+    assert judge(Code.INVALID, uncertain=False, crowd=False, applied=True) is Reaction.RESTAMP
+    assert judge(Code.INVALID, uncertain=True, crowd=False, applied=True) is Reaction.BACKOFF
+    assert judge(Code.FORBIDDEN, uncertain=False, crowd=True, applied=False) is Reaction.DIVIDE
+    assert judge(999, uncertain=False, crowd=True, applied=False) is Reaction.RAISE
 
 
 @pytest.mark.parametrize("kind", list(ERRORS.values()))
@@ -79,15 +79,15 @@ def test_pauses_grow_have_a_ceiling_and_respect_the_server() -> None:
 
 
 def test_a_hunt_is_quick_at_first_and_never_a_busy_loop() -> None:
-    pace = Pace()
+    search = LeaderSearch()
     rng = random.Random(2)
-    assert pace.miss(0.0, news=True, rng=rng) == 0.0
-    assert pace.miss(0.0, news=True, rng=rng) == 0.0
+    assert search.miss(0.0, news=True, rng=rng) == 0.0
+    assert search.miss(0.0, news=True, rng=rng) == 0.0
     now, tries = 0.0, 0
     while now < 1.0:
-        delay = pace.miss(now, news=True, rng=rng)
+        delay = search.miss(now, news=True, rng=rng)
         assert 0 < delay <= HUNT_SECONDS_MAX
-        assert pace.miss(now + delay / 2, news=True, rng=rng) == pytest.approx(delay / 2)  # backoff is not extended
+        assert search.miss(now + delay / 2, news=True, rng=rng) == pytest.approx(delay / 2)  # backoff is not extended
         now += delay
         tries += 1
     assert 10 <= tries <= 40

@@ -24,7 +24,7 @@ def _commit(leader: Lone, data: bytes = b"x") -> list[Message]:
 
 @pytest.fixture
 def leader() -> Lone:
-    """Leads 2 and the standby 3, which lacks one committed entry."""
+    """Leads 2 and the deferred follower 3, which lacks one committed entry."""
     leader = Lone(late_commits=True, spare_heartbeats=True)
     leader.lead_with_commit()
     _commit(leader)
@@ -34,7 +34,7 @@ def leader() -> Lone:
     return leader
 
 
-def test_entries_for_the_standby_and_commit_indexes_travel_in_batches(leader: Lone) -> None:
+def test_entries_for_the_deferred_follower_and_commit_indexes_travel_in_batches(leader: Lone) -> None:
     sent = [message for _ in range(2 * BATCH_ENTRIES) for message in _commit(leader)]
     assert _counts(sent, 2) == [1] * 2 * BATCH_ENTRIES
     assert _counts(sent, 3) == [BATCH_ENTRIES] * 2
@@ -58,13 +58,13 @@ RELEASES: dict[str, Callable[[Lone], object]] = {
 
 
 @pytest.mark.parametrize("event", RELEASES)
-def test_the_standby_catches_up_when_it_is_needed(leader: Lone, event: str) -> None:
+def test_the_deferred_follower_catches_up_when_it_is_needed(leader: Lone, event: str) -> None:
     RELEASES[event](leader)
     (append,) = [one for one in only(leader.drain(), MessageType.APPEND) if one.to_id == 3]
     assert (append.entries[-1].index, append.commit) == (leader.node.last_index, leader.node.commit)
 
 
-def test_a_read_on_the_standby_does_not_wait_for_the_batch(leader: Lone) -> None:
+def test_a_read_on_the_deferred_follower_does_not_wait_for_the_batch(leader: Lone) -> None:
     heartbeat = only(leader.step(MessageType.READ_INDEX, 3, context=b"read"), MessageType.HEARTBEAT)[0]
     sent = leader.step(MessageType.HEARTBEAT_REPLY, 2, context=heartbeat.context)
     (reply,), (append,) = only(sent, MessageType.READ_INDEX_REPLY), only(sent, MessageType.APPEND)
@@ -83,7 +83,7 @@ def test_an_idle_group_ends_it(leader: Lone) -> None:
     assert _counts(_commit(leader), 3) == [1]
 
 
-def test_an_entry_that_waits_a_whole_tick_goes_to_the_standby(leader: Lone) -> None:
+def test_an_entry_that_waits_a_whole_tick_goes_to_the_deferred_follower(leader: Lone) -> None:
     leader.node.tell_commit()
     leader.drain()
     leader.node.propose_many([b"x", b"y"])
@@ -94,7 +94,7 @@ def test_an_entry_that_waits_a_whole_tick_goes_to_the_standby(leader: Lone) -> N
 
 
 @pytest.mark.parametrize(("per_tick", "races"), [(1, False), (TURN_ENTRIES // 8, True)])
-def test_the_standby_races_again_after_enough_entries(leader: Lone, per_tick: int, races: bool) -> None:
+def test_the_deferred_follower_races_again_after_enough_entries(leader: Lone, per_tick: int, races: bool) -> None:
     for _ in range(leader.config.election_ticks):
         for _ in range(per_tick):
             _commit(leader)

@@ -8,7 +8,7 @@ import time
 from collections.abc import Sequence
 from unittest import mock
 
-from kvstore.storage.pace import SLICE_SECONDS_MIN, Pacer
+from kvstore.storage.pace import SLICE_SECONDS_MIN, GilPacer
 from kvstore.storage.writer import WriterThread
 
 
@@ -95,7 +95,7 @@ async def test_idle_work_gives_way_to_jobs() -> None:
 
 async def turns_beside_a_paced_work(seconds: float, *, turn_seconds: float) -> int:
     """Count the loop's iterations, each busy for `turn_seconds`, while a paced thread does `seconds` of work."""
-    pacer = Pacer(asyncio.get_running_loop())
+    pacer = GilPacer(asyncio.get_running_loop())
     finished = threading.Event()
 
     def work() -> None:
@@ -136,7 +136,7 @@ async def test_a_paced_work_gets_its_share_beside_long_turns() -> None:
 
 
 async def test_a_slice_that_is_held_up_does_not_hold_the_loop() -> None:
-    pacer = Pacer(asyncio.get_running_loop())
+    pacer = GilPacer(asyncio.get_running_loop())
     go_on = threading.Event()
 
     def work() -> None:
@@ -159,7 +159,7 @@ async def test_a_slice_that_is_held_up_does_not_hold_the_loop() -> None:
 
 
 async def test_a_released_pacer_does_not_block_its_thread() -> None:
-    pacer = Pacer(asyncio.get_running_loop())
+    pacer = GilPacer(asyncio.get_running_loop())
     waiting = threading.Event()
 
     def work() -> None:

@@ -5,7 +5,7 @@ from contextlib import suppress
 from functools import partial
 
 from kvstore.backups.archive.audit import OnRead
-from kvstore.backups.archive.history import OpenHistory, Outdated, Standing
+from kvstore.backups.archive.history import ArchiveCondition, OpenHistory, Outdated
 from kvstore.backups.archive.ownership import Gone, Refused
 from kvstore.backups.archive.setup import RETRY_SECONDS, TEMPORARY, Setup
 from kvstore.backups.archive.writer import Writer
@@ -33,8 +33,8 @@ class Follower(Writer):
         """By keyspace number, the seconds since its newest cut was last current."""
         return self._history.ages() if self._history else {}
 
-    def standing(self) -> Standing:
-        return self.history.standing()
+    def condition(self) -> ArchiveCondition:
+        return self.history.condition()
 
     def cluster_id(self) -> str:
         return self.history.cluster_id

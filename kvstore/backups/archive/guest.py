@@ -37,7 +37,7 @@ class Guest(Writer):
             await self._cover()
         finally:
             await tasks.close()
-        if self.caught_up_ms < self.history.upkeep.cutoff_ms(
+        if self.caught_up_ms < self.history.maintenance.cutoff_ms(
             self.history.shared.retain_ms
         ):  # a follower may have pruned it
             raise StoreError("checking the cuts took longer than the archive's retention, so their time has expired")

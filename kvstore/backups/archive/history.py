@@ -18,13 +18,13 @@ from kvstore.backup_format.frames import BackupDamaged
 from kvstore.backups.archive import cuts, greetings, retention
 from kvstore.backups.archive.audit import OnRead
 from kvstore.backups.archive.catalog import Archive
+from kvstore.backups.archive.chain_maintenance import ChainMaintenance
 from kvstore.backups.archive.claim import STEP_BACK_MS_MAX, Claim
 from kvstore.backups.archive.cluster import SiteView, Survey
 from kvstore.backups.archive.cuts import CLUSTER, ClusterManifest, Cut, IdleRecord, KeyspaceInfo
 from kvstore.backups.archive.location import Neighbours
 from kvstore.backups.archive.series_writer import REPLACED, Overtaken, SeriesWriter, Shared
 from kvstore.backups.archive.setup import TEMPORARY, Options, Setup
-from kvstore.backups.archive.upkeep import Upkeep
 from kvstore.backups.backup.fetch import Fetcher
 from kvstore.backups.backup.manifest import TIME_OFFSET
 from kvstore.backups.backup.store import AlreadyExists, DiskFull, StoreError, put
@@ -53,7 +53,7 @@ class Stored:
 
 
 @dataclass(frozen=True, slots=True)
-class Standing:
+class ArchiveCondition:
     """What the cluster monitors besides ages."""
 
     archive: str = ""  # the id of the history that is written to
@@ -76,7 +76,7 @@ class OpenHistory:
         self.shared = Shared(
             cluster, self.archive, fetcher, blocking, setup.clock, setup.progress, self.claim.require_present
         )
-        self.upkeep = Upkeep(self.shared, self.claim, survey.cluster, setup.rng)
+        self.maintenance = ChainMaintenance(self.shared, self.claim, survey.cluster, setup.rng)
         self.left_out: list[str] = []  # the keyspaces that `only` excludes
         self.writers: dict[str, SeriesWriter] = {}  # by series
         self.endings: dict[str, str] = {}  # why a writer's keyspace is gone
@@ -103,7 +103,7 @@ class OpenHistory:
             if guest or is_new or not self.options.prunes:
                 raise
             with suppress(BackupDamaged):
-                await self.upkeep.prune_to(self.shared.retain_ms)
+                await self.maintenance.prune_to(self.shared.retain_ms)
             await self._record_cluster(survey, always=True)
         assert self.claim.manifest is not None
         self.shared.grace_ms, self._present_at = self.claim.manifest.grace_ms, self._loop.time()
@@ -123,8 +123,8 @@ class OpenHistory:
     def cluster_id(self) -> str:
         return self._survey.cluster
 
-    def standing(self) -> Standing:
-        return Standing(self.archive.id, self._prune_error, self.neighbours.written)
+    def condition(self) -> ArchiveCondition:
+        return ArchiveCondition(self.archive.id, self._prune_error, self.neighbours.written)
 
     def heads(self) -> list[Cut]:
         return [writer.head for writer in self.writers.values() if writer.head is not None]
@@ -340,10 +340,10 @@ class OpenHistory:
 
         for writer in list(self.writers.values()):  # only a new base lets the chain before it expire
             activity = f"new base of {writer.keyspace.name}"
-            rebase = partial(self.upkeep.rebase, writer, self.options.increments_max, self._setup.on_read)
+            rebase = partial(self.maintenance.rebase, writer, self.options.increments_max, self._setup.on_read)
             await self._setup.attempt(activity, partial(attempt, rebase, f"{activity}: "))
         if self.options.prunes:
-            await self._setup.attempt("pruning", partial(attempt, partial(self.upkeep.prune, self.heads())))
+            await self._setup.attempt("pruning", partial(attempt, partial(self.maintenance.prune, self.heads())))
         self._prune_error = errors[-1] if errors else ""
 
 

@@ -13,7 +13,7 @@ from dataclasses import asdict
 from typing import TYPE_CHECKING, Any
 from urllib.parse import quote
 
-from kvstore.backups.archive.history import Standing
+from kvstore.backups.archive.history import ArchiveCondition
 from kvstore.base import documents
 from kvstore.base.ids import LOCK_KEYSPACE
 from kvstore.base.limits import ARCHIVE_LOCATION_CHARS_MAX, ARCHIVE_REPORT_SECONDS_MAX
@@ -39,7 +39,7 @@ def location_of(url: str) -> str:
     return text if len(text) <= ARCHIVE_LOCATION_CHARS_MAX else f"{text[:half]}...{text[-half:]}"
 
 
-def _report(url: str, interval: float, ages: Mapping[int, float | None], standing: Standing) -> dict[str, Any]:
+def _report(url: str, interval: float, ages: Mapping[int, float | None], condition: ArchiveCondition) -> dict[str, Any]:
     cuts = [
         {
             "number": number,
@@ -52,7 +52,7 @@ def _report(url: str, interval: float, ages: Mapping[int, float | None], standin
         "interval_seconds": min(interval, ARCHIVE_REPORT_SECONDS_MAX),
         "keyspaces": cuts,
     }
-    return report | {field: ascii(text)[1:-1][:PROBLEM_CHARS_MAX] for field, text in asdict(standing).items()}
+    return report | {field: ascii(text)[1:-1][:PROBLEM_CHARS_MAX] for field, text in asdict(condition).items()}
 
 
 async def register(rest: Rest, url: str, interval: float, only: Container[str]) -> None:
@@ -60,7 +60,9 @@ async def register(rest: Rest, url: str, interval: float, only: Container[str]) 
     rows = await rest.get("/v1/keyspaces", list[documents.Keyspace])
     if numbers := [row["number"] for row in rows if row["name"] != LOCK_KEYSPACE and (not only or row["name"] in only)]:
         with suppress(CommandFailed):  # `report_ages` says why
-            await rest.change("POST", "/v1/archives", _report(url, interval, dict.fromkeys(numbers), Standing()))
+            await rest.change(
+                "POST", "/v1/archives", _report(url, interval, dict.fromkeys(numbers), ArchiveCondition())
+            )
 
 
 async def report_ages(rest: Rest, url: str, follower: Follower) -> None:
@@ -70,7 +72,7 @@ async def report_ages(rest: Rest, url: str, follower: Follower) -> None:
         await asyncio.sleep(pause)
         if not (found := follower.ages()):
             continue
-        report, archived = _report(url, follower.interval, found, follower.standing()), follower.cluster_id()
+        report, archived = _report(url, follower.interval, found, follower.condition()), follower.cluster_id()
         try:
             if archived == (await rest.routes())["cluster_id"]:
                 await rest.change("POST", "/v1/archives", report)

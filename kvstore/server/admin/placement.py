@@ -33,7 +33,7 @@ from kvstore.server.placement import forecast
 from kvstore.server.placement.execution.replica_change import ReplicaChange
 from kvstore.server.placement.large_groups import LargeGroups
 from kvstore.server.placement.model.observed import Health
-from kvstore.server.placement.model.safety import Standby, relies_on
+from kvstore.server.placement.model.safety import Reachability, relies_on
 from kvstore.server.placement.model.view import View
 from kvstore.server.placement.reports import Answer, ShardReport, pack, report_shard, unpack_node, unpack_shard
 from kvstore.server.placement.service import PlacementService
@@ -239,9 +239,9 @@ class PlacementAdmin:
         nodes = {one.node: one.name for one in self.select(name, host=host)}
         # Reports and gossip are seconds old, and `can_stop` must not count on a node that has just failed.
         pulses, (lagging, silent) = await asyncio.gather(self._node.pulses(), self._catch_up.lagging())
-        standby = standby_of(pulses, {*service.down_now(), *silent}, lagging)
+        reachability = reachability_of(pulses, {*service.down_now(), *silent}, lagging)
         draining = nodes.keys() <= set(service.desired().draining.values())
-        progress = service.driver.drain_progress(*nodes, standby=standby)
+        progress = service.driver.drain_progress(*nodes, reachability=reachability)
         progress |= {"node": name, "nodes": list(nodes.values()), "draining": draining}
         if not (draining and progress["ready"]):
             return progress
@@ -420,14 +420,14 @@ class PlacementAdmin:
         return calls.Seen(pack(report) if report is not None else "")
 
 
-def standby_of(
+def reachability_of(
     pulses: Mapping[str, documents.Pulse | None], down: Collection[str], lagging: Mapping[str, Collection[int]]
-) -> Standby:
+) -> Reachability:
     """What the nodes' own answers say about their votes. `pulses`: see monitoring/observation; `lagging`: catch_up."""
     answers = {node: pulse for node, pulse in pulses.items() if pulse is not None and not pulse.get("slow")}
     reasons = ("stopping", "disk_slow", "defragmenting")
     failing = [node for node, pulse in answers.items() if any(map(pulse.get, reasons))]
-    return Standby(
+    return Reachability(
         absent=frozenset({*down, *failing, *pulses.keys() - answers.keys()}),
         unusable={
             node: {

@@ -43,7 +43,7 @@ class Membership(msgspec.Struct, frozen=True):
     required: tuple[str, ...] | None = None  # protections (node/requirements); None in a file from before 0.7
 
 
-class Verdict(msgspec.Struct, frozen=True):
+class ReplacementAnswer(msgspec.Struct, frozen=True):
     """The cluster's answer to a request for a replacement."""
 
     accepted: bool = False
@@ -54,7 +54,7 @@ class Verdict(msgspec.Struct, frozen=True):
 class ReplacementApi(Protocol):
     async def replace_member(
         self, address: str, *, cluster: str, former: str, member: MemberRecord, dry_run: bool
-    ) -> Verdict:
+    ) -> ReplacementAnswer:
         """Raises Unavailable if there is no reply."""
 
 
@@ -74,30 +74,32 @@ async def request_replacement(config: NodeConfig, api: ReplacementApi, own: Memb
     loop = asyncio.get_running_loop()
     deadline, logged = loop.time() + config.start_timeout_ms / 1_000, ""
     while True:
-        verdict = await _ask_any(api, addresses, own.cluster, own.replaces.node, member, dry_run)
-        if verdict.accepted:
+        answer = await _ask_any(api, addresses, own.cluster, own.replaces.node, member, dry_run)
+        if answer.accepted:
             return
-        if verdict.final:
-            raise StartRefused(verdict.obstacle)
+        if answer.final:
+            raise StartRefused(answer.obstacle)
         if loop.time() >= deadline:
-            raise StartedTooEarly(verdict.obstacle)
-        if verdict.obstacle != logged:
-            logged = verdict.obstacle
+            raise StartedTooEarly(answer.obstacle)
+        if answer.obstacle != logged:
+            logged = answer.obstacle
             logger.warning("waiting to replace this node's former member: %s", logged)
         await asyncio.sleep(PAUSE_SECONDS)
 
 
 async def _ask_any(
     api: ReplacementApi, addresses: list[str], cluster: str, former: str, member: MemberRecord, dry_run: bool
-) -> Verdict:
-    """Return the first verdict. Its address moves to the front, so that a silent peer delays only one round."""
+) -> ReplacementAnswer:
+    """Return the first answer. Its address moves to the front, so that a silent peer delays only one round."""
     failures = []
     for address in list(addresses):
         try:
-            verdict = await api.replace_member(address, cluster=cluster, former=former, member=member, dry_run=dry_run)
+            answer = await api.replace_member(address, cluster=cluster, former=former, member=member, dry_run=dry_run)
         except KVError as error:
             failures.append(f"{address}: {error.message}")
         else:
             addresses.insert(0, addresses.pop(addresses.index(address)))
-            return verdict
-    return Verdict(obstacle=f"no member can confirm that the data has other copies ({'; '.join(failures[:3])})")
+            return answer
+    return ReplacementAnswer(
+        obstacle=f"no member can confirm that the data has other copies ({'; '.join(failures[:3])})"
+    )

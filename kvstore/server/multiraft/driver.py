@@ -24,7 +24,7 @@ from kvstore.server.multiraft.core import HostCore, Persisted, removal_linger_ms
 from kvstore.server.multiraft.damage.repair import Repairs
 from kvstore.server.multiraft.fail_stop import FailStopGuard
 from kvstore.server.multiraft.flush import Flusher
-from kvstore.server.multiraft.health.lag import Following
+from kvstore.server.multiraft.health.lag import LagMonitor
 from kvstore.server.multiraft.health.monitor import HealthMonitor
 from kvstore.server.multiraft.keyspace_purge import KeyspacePurge
 from kvstore.server.multiraft.lifecycle import Lifecycle
@@ -75,7 +75,7 @@ class HostDriver:
         self.snapshots = Snapshots(self.core, environment, self.lifecycle, self.flusher, self.schedule_iteration)
         self.purge = KeyspacePurge(self.lifecycle, self.snapshots)
         self.health = HealthMonitor(self.core, self.flusher, self._send_vitals, self._on_health_change)
-        self.following = Following(self.core.replicas, environment)
+        self.lag = LagMonitor(self.core.replicas, environment)
         self.repairs = Repairs(self.core, self.lifecycle, on_fatal)
         self.on_fatal = on_fatal
         self._observer: HostObserver | None = None

@@ -33,7 +33,7 @@ from kvstore.server.placement.execution.controller import HISTORY_MAX, OperatorC
 from kvstore.server.placement.history import SAVE_SECONDS, History
 from kvstore.server.placement.model.observed import Health, NodeView, shard_view
 from kvstore.server.placement.model.operators import Kind, Operator, Plan, State, StepKind
-from kvstore.server.placement.model.safety import Standby, has_quorum, needs_any, unreported_keyspace
+from kvstore.server.placement.model.safety import Reachability, has_quorum, needs_any, unreported_keyspace
 from kvstore.server.placement.model.view import View
 from kvstore.server.placement.replica_gc import gone
 from kvstore.server.placement.reports import NodeReport, ShardReport
@@ -548,7 +548,7 @@ class PlacementDriver:
     def _row(self, operator: Operator) -> documents.Operator:
         return operator.describe(self.view.now, self.view.name)
 
-    def drain_progress(self, *nodes: str, standby: Standby | None = None) -> documents.Drain:
+    def drain_progress(self, *nodes: str, reachability: Reachability | None = None) -> documents.Drain:
         """Return the combined drain progress of nodes (ids), and whether they can stop together."""
         view = self.view
         states = [drain_state(view, node) for node in nodes]
@@ -557,7 +557,7 @@ class PlacementDriver:
         if self._awaited:  # a shard that nobody reports may be on any node that is down
             unheard += [view.nodes[node] for node in nodes if node in view.nodes and not view.is_up(node)]
         blocked = [*(one for state in states for one in state.blocked), *((shard, UNKNOWN) for shard in unknown)]
-        needed_by = [*needs_any(view, nodes, standby or Standby()), *unknown]
+        needed_by = [*needs_any(view, nodes, reachability or Reachability()), *unknown]
         # A node that does not report may stop itself, unless it may be the leader of a shard that is still unknown.
         is_blind = any(one.id not in nodes or self._awaited for one in unheard)
         done = self.ready and all(state.done for state in states) and not unknown and not unheard

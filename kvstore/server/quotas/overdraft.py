@@ -35,7 +35,7 @@ from kvstore.server.quotas.tenant_usage import LEASE_BYTES, REPORT_SECONDS_MAX, 
 OVERDRAFT_FRACTION = 0.25  # of the quota, for each of four kinds: together they can double a keyspace
 OVERDRAFT_BYTES_MIN = 16 * MIB  # a few dozen of the largest results, however small the quota
 OVERDRAFT_LEASES = 10_000  # by number, since every replica keeps them in memory
-BLAME_SECONDS = 30.0  # admitted bytes fade over this time, far beyond the delay of a measurement
+FADE_SECONDS = 30.0  # admitted bytes fade over this time, far beyond the delay of a measurement
 _DATA = tuple(work for work in WORK if work != "leases")
 
 
@@ -67,7 +67,7 @@ class _Account:
 
     def update(self, size: int | None, drawn: Mapping[str, int], seconds: float) -> dict[str, int]:
         """Returns the bytes in use of each overdraft. `size` is None while unknown. `seconds` have passed."""
-        kept = math.exp(-seconds / BLAME_SECONDS)  # or writes that added nothing could excuse any later growth
+        kept = math.exp(-seconds / FADE_SECONDS)  # or writes that added nothing could excuse any later growth
         self._size = self._size if size is None else size
         growth = max(0, self._size - self._peak)
         self._peak += growth

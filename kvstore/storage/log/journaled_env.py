@@ -33,7 +33,7 @@ from kvstore.storage.keys import NODE, LogKind, log_key
 from kvstore.storage.lmdb_env import DAMAGE_ERRORS, commit_failure, grow_map, load_failure, write_failure
 from kvstore.storage.log.journal import STAMP_BYTES, Journal, JournalFiles, check_unused, recover
 from kvstore.storage.log.writes import GroupWrite, Sweep, apply_all, destroyed_groups, garbage_of, sweep_some
-from kvstore.storage.pace import Pace
+from kvstore.storage.pace import JobPacer
 from kvstore.storage.protocol import Done, OnFatal, nobody_waits
 from kvstore.storage.writer import OnCommit, Writer, WriterThread
 
@@ -132,7 +132,7 @@ class JournaledEnv:
         on_fatal: OnFatal,
         on_stored: Callable[[list[GroupWrite]], None],
         writers: Writers,
-        pacer: Pace,
+        pacer: JobPacer,
         segment_bytes: int,
         store_bytes: int,
         shared: bool,

@@ -18,7 +18,7 @@ from kvstore.storage import records
 from kvstore.storage.inventory.blocks import STATE_LAYOUT
 from kvstore.storage.inventory.writer import Writer
 from kvstore.storage.keys import DATA, image_key, incomplete_key, session_end, session_prefix
-from kvstore.storage.pace import Pace
+from kvstore.storage.pace import JobPacer
 from kvstore.storage.planes import HISTORY
 from kvstore.storage.protocol import Done, ShardImage, nobody_waits
 from kvstore.storage.state import long_keys
@@ -34,7 +34,7 @@ CLEAR_VALUES_PER_COMMIT = 4_096  # shared ones, which lie scattered
 class StateWork:
     """Provides paced transactions to jobs on the state thread."""
 
-    def __init__(self, environment: lmdb.Environment, pacer: Pace, release_pages: Done = nobody_waits) -> None:
+    def __init__(self, environment: lmdb.Environment, pacer: JobPacer, release_pages: Done = nobody_waits) -> None:
         self._env = environment
         self.pacer = pacer
         self.release_pages = release_pages

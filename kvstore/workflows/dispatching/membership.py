@@ -15,7 +15,7 @@ from functools import partial
 from msgspec.structs import replace
 
 from kvstore.client import Client, KVError, TxnDone, Unavailable
-from kvstore.recipes.mirror import Records, follow
+from kvstore.recipes.local_copy import Records, follow
 from kvstore.recipes.retrier import Retrier
 from kvstore.recipes.tasks import first, spawn
 from kvstore.runs import control, keys, transitions

@@ -71,7 +71,7 @@ async def test_cuts_have_true_times_again_once_a_clock_that_was_ahead_is_correct
     async with AsyncExitStack() as stack:
         await stack.enter_async_context(running(follower := world.follower(retain=30 * DAY)))
         await asyncio.sleep(100)
-        early, archive = world.wall_ms(), follower.standing().archive
+        early, archive = world.wall_ms(), follower.condition().archive
         world.skew_ms = step_ms
         world.shop.put(a="ahead")
         await asyncio.sleep(100)
@@ -87,7 +87,7 @@ async def test_cuts_have_true_times_again_once_a_clock_that_was_ahead_is_correct
             world.shop.put(a=value)
             await asyncio.sleep(100)
             times[value] = world.wall_ms() - 1
-        assert follower.standing().archive != archive, "the cluster must raise an alert"
+        assert follower.condition().archive != archive, "the cluster must raise an alert"
     assert list(histories_in(world.store)) == ["main", "first"]
     assert (world.contents(early)["a"], world.contents()["a"], world.check()) == ("1", "ahead", 0)
     enter(world, "first")

@@ -125,12 +125,12 @@ async def test_a_cut_on_request_does_not_hand_the_archive_to_a_restored_copy(wor
 async def test_a_cluster_is_not_locked_out_by_a_recovered_copy_that_took_over_while_its_follower_was_stopped():
     rng = random.Random(1)
     world = World(cluster=random_id(rng))
-    before, recovered = (await world.started()).standing().archive, recovered_id(world.cluster.id, rng)
+    before, recovered = (await world.started()).condition().archive, recovered_id(world.cluster.id, rng)
     await asyncio.sleep(DAY)
     async with running(beside(world, recovered).follower()) as copy:
         await asyncio.sleep(100)
         world.shop.put(a="production")
-        assert (await world.started()).standing().archive != before, "the cluster must raise an alert"
+        assert (await world.started()).condition().archive != before, "the cluster must raise an alert"
         await asyncio.sleep(100)
         assert not copy.done()
     histories = histories_in(world.store)
@@ -178,14 +178,14 @@ async def test_a_dry_run_counts_what_pruning_deletes_and_a_failure_is_reported(w
     await asyncio.sleep(5)
     world.store.before = failing("pruned/")
     await follower.history.maintain()
-    assert follower.standing().prune_error == "the bucket is down"
+    assert follower.condition().prune_error == "the bucket is down"
     world.store.before = failing("none")
     files = dict(world.store.files)
     planned = retention.prune(world.archive, world.wall_ms(), dry_run=True)
     assert world.store.files == files
     await follower.history.maintain()
     assert (planned.cuts, planned.files) == (1, len(files.keys() - world.store.files.keys()))
-    assert (planned.kept_from, follower.standing().prune_error) == ({"shop": world.archive.spans()[0].from_ms}, "")
+    assert (planned.kept_from, follower.condition().prune_error) == ({"shop": world.archive.spans()[0].from_ms}, "")
 
 
 @in_virtual_time
@@ -204,7 +204,7 @@ async def test_a_failed_merge_is_reported_and_without_temporary_space_a_base_is_
     await world.cut(follower, a="2")
     world.store.before = failing("pieces/")
     await follower.history.maintain()
-    assert follower.standing().prune_error == "new base of shop: the bucket is down"
+    assert follower.condition().prune_error == "new base of shop: the bucket is down"
 
     def without_space(*_):
         raise ScratchFailed("no space")
@@ -213,7 +213,7 @@ async def test_a_failed_merge_is_reported_and_without_temporary_space_a_base_is_
     monkeypatch.setattr(retention.merge, "write_base", without_space)
     await follower.history.maintain()
     await world.cut(follower)
-    assert (world.kinds()[-1], follower.standing().prune_error, len(world.archive.spans())) == ("base", "", 1)
+    assert (world.kinds()[-1], follower.condition().prune_error, len(world.archive.spans())) == ("base", "", 1)
 
 
 @in_virtual_time
@@ -266,7 +266,7 @@ async def test_files_that_other_programs_add_disturb_nothing(world):
         world.store.files |= dict.fromkeys(strays, b"other")
         await world.cut(follower, a=str(number))
         await follower.history.maintain()
-        assert (world.contents()["a"], follower.standing().prune_error) == (str(number), "")
+        assert (world.contents()["a"], follower.condition().prune_error) == (str(number), "")
         await world.guest().cut()
         follower = await world.started(increments_max=2)
     view = ArchiveView(world.store)

@@ -113,7 +113,7 @@ async def test_a_closed_site_is_opened_even_if_the_archive_takes_no_write(world)
 async def test_the_pairing_follows_a_history_to_its_successor(world):
     await world.started(pairs=True)
     world.skew_ms, world.cluster.time_ms = -DAY * 1_000, world.wall_ms
-    successor = (await world.started()).standing().archive
+    successor = (await world.started()).condition().archive
     assert world.cluster.paired == successor != world.archive.id
 
 

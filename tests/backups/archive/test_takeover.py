@@ -114,14 +114,14 @@ async def test_two_clusters_at_one_location_both_say_so_until_one_stops(interval
     other = beside(world, "other")
     async with running(first := world.follower(interval=interval)):
         await asyncio.sleep(100)
-        assert first.standing().shared_with == ""
+        assert first.condition().shared_with == ""
         async with running(second := other.follower(interval=interval, adopt=True)):
             await asyncio.sleep(100)
             for _ in range(50):
                 await asyncio.sleep(7)
-                assert (first.standing().shared_with, second.standing().shared_with) == ("other", "main")
+                assert (first.condition().shared_with, second.condition().shared_with) == ("other", "main")
         await asyncio.sleep(170)
-        assert first.standing().shared_with == ""
+        assert first.condition().shared_with == ""
 
 
 @pytest.mark.parametrize("was_owner", [False, True])

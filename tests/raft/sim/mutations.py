@@ -158,13 +158,13 @@ _LOG = {
         (Edit("raft.deferral:Deferral.release", "self._log.commit", "self._log.last_index"),),
         "swarm",
     ),
-    "standby-counted": Mutation(
-        "a standby does not count for entries that it was not sent",
+    "deferred-counted": Mutation(
+        "a deferred follower does not count for entries that it was not sent",
         (
             Edit(
                 "raft.deferral:Deferral.can_wait",
                 "return (",
-                "standby.maybe_update(self._log.last_index)\n    return (",
+                "follower.maybe_update(self._log.last_index)\n    return (",
             ),
         ),
         "swarm",

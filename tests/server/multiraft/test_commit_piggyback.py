@@ -25,7 +25,9 @@ def sent(world: World) -> int:
 @simulated
 async def test_puts_in_a_row_carry_each_others_commit(monkeypatch: pytest.MonkeyPatch) -> None:
     """Expect one append and one reply per follower and put, plus one final commit broadcast."""
-    monkeypatch.setattr("kvstore.server.multiraft.pacing.STEADY_COMMITS", 1_000)  # a standby would get fewer appends
+    monkeypatch.setattr(
+        "kvstore.server.multiraft.pacing.STEADY_COMMITS", 1_000
+    )  # a deferred follower would get fewer appends
     async with World(**QUIET) as world:
         leader = await world.leader()
         assert isinstance(await leader.put(b"k", b"first"), Results)

@@ -1,4 +1,4 @@
-"""Held proposals and standby followers, on whole hosts in virtual time."""
+"""Held proposals and deferred followers, on whole hosts in virtual time."""
 
 import asyncio
 
@@ -20,7 +20,7 @@ async def timed_put(node: SimNode, shard: int = SHARD) -> float:
     return node.environment.clock.perf() - began
 
 
-async def find_standby(world: World, leader: SimNode) -> SimNode | None:
+async def find_deferred_follower(world: World, leader: SimNode) -> SimNode | None:
     for _ in range(40):
         await timed_put(leader)
         for node in world.others(leader):
@@ -85,15 +85,15 @@ async def test_a_stuck_group_holds_others_once_and_briefly() -> None:
 
 @pytest.mark.parametrize("fault", ["partition", "follower disk", "leader disk"])
 @simulated
-async def test_the_standby_takes_over(fault: str) -> None:
+async def test_the_deferred_follower_takes_over(fault: str) -> None:
     world = World(**QUIET)
     stalled: list[SimNode] = []
     for node in world.nodes.values():
         node.disk.latency = lambda node=node: 1.0 if node in stalled else 0.001
     async with world:
         leader = await world.leader()
-        standby = await find_standby(world, leader)
-        (needed,) = [node for node in world.others(leader) if node is not standby]
+        deferred = await find_deferred_follower(world, leader)
+        (needed,) = [node for node in world.others(leader) if node is not deferred]
         if fault == "partition":
             world.isolate(needed)
         else:
@@ -103,7 +103,7 @@ async def test_the_standby_takes_over(fault: str) -> None:
 
 
 @simulated
-async def test_a_few_slightly_late_commits_keep_the_standby(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_a_few_slightly_late_commits_keep_the_deferred_follower(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(pacing, "GRACE_SECONDS_PER_GROUP", 0.01)
     world = World(**QUIET)
     latency = [0.001]
@@ -111,26 +111,26 @@ async def test_a_few_slightly_late_commits_keep_the_standby(monkeypatch: pytest.
         node.disk.latency = lambda: latency[0]
     async with world:
         leader = await world.leader()
-        standby = await find_standby(world, leader)
+        deferred = await find_deferred_follower(world, leader)
         latency[0] = 0.012
         for late in range(1, pacing.GRACES_MAX + 2):
             await timed_put(leader)
-            assert (standby.replica.raw.last_index == leader.replica.raw.last_index) == (late > pacing.GRACES_MAX)
+            assert (deferred.replica.raw.last_index == leader.replica.raw.last_index) == (late > pacing.GRACES_MAX)
 
 
 @simulated
-async def test_a_watched_shard_has_no_standby() -> None:
+async def test_a_watched_shard_has_no_deferred_follower() -> None:
     async with World(**QUIET) as world:
         leader = await world.leader()
         leader.replica.state.observer = lambda delta: None
-        assert await find_standby(world, leader) is None
+        assert await find_deferred_follower(world, leader) is None
 
 
 @simulated
-async def test_acknowledged_writes_that_the_standby_lacks_survive_the_leader() -> None:
+async def test_acknowledged_writes_that_the_deferred_follower_lacks_survive_the_leader() -> None:
     async with World() as world:
         leader = await world.leader()
-        assert await find_standby(world, leader) is not None
+        assert await find_deferred_follower(world, leader) is not None
         written = leader.replica.state.get(b"k")
         await leader.crash()
         assert (await (await world.leader()).get(b"k")).results == [written]

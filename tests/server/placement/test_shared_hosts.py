@@ -9,7 +9,7 @@ from kvstore.server.meta.settings import Thresholds
 from kvstore.server.placement.model.filters import SHARED_HOST
 from kvstore.server.placement.model.founders import choose_founders
 from kvstore.server.placement.model.observed import Health
-from kvstore.server.placement.model.safety import Standby, has_quorum, needs_any
+from kvstore.server.placement.model.safety import Reachability, has_quorum, needs_any
 from kvstore.server.placement.schedulers.drain import drain, drain_state
 from kvstore.server.placement.schedulers.merge import plan_merge
 from kvstore.server.placement.schedulers.repair import repair
@@ -132,9 +132,9 @@ def test_a_new_keyspace_leaves_room_for_a_host_that_is_out_of_service(nodes, fou
 
 def test_which_shards_need_a_host():
     view = with_shards(view_of("abcdef", hosts="xxyyzz", down="f"), "ace", "acf", "abc", "cde")
-    assert needs_any(view, "ab", Standby()) == [3, 4]
-    assert needs_any(view, "ef", Standby()) == []
-    assert needs_any(view, "ef", Standby(absent="a")) == [2, 3]
+    assert needs_any(view, "ab", Reachability()) == [3, 4]
+    assert needs_any(view, "ef", Reachability()) == []
+    assert needs_any(view, "ef", Reachability(absent="a")) == [2, 3]
     view.stopped["a"] = frozenset({3})
-    assert needs_any(view, "ef", Standby()) == [3]
+    assert needs_any(view, "ef", Reachability()) == [3]
     assert has_quorum(view, view.shards[3], "a") and not view.is_stable(3) and view.is_stable(2)

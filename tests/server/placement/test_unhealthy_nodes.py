@@ -7,7 +7,7 @@ import pytest
 from kvstore.base.limits import GIB, MIB
 from kvstore.server.placement.model.filters import veto
 from kvstore.server.placement.model.moves import successor
-from kvstore.server.placement.model.safety import Standby, needs_any
+from kvstore.server.placement.model.safety import Reachability, needs_any
 from kvstore.server.placement.schedulers.drain import make_room
 from kvstore.server.placement.schedulers.repair import repair
 from tests.server.placement.views import plans, settle, steps_text, view_of, with_shards
@@ -84,16 +84,16 @@ def test_a_stalled_node_receives_replicas_only_if_all_are_stalled():
 
 
 @pytest.mark.parametrize(
-    ("standby", "needed"),
+    ("reachability", "needed"),
     [
-        (Standby(), []),
-        (Standby(unusable={"b": [2]}), [2]),
-        (Standby(unheard={"b": ["c"]}), [2]),  # of five voters, one still reaches a majority
-        (Standby(unheard={"b": ["a"]}), []),
+        (Reachability(), []),
+        (Reachability(unusable={"b": [2]}), [2]),
+        (Reachability(unheard={"b": ["c"]}), [2]),  # of five voters, one still reaches a majority
+        (Reachability(unheard={"b": ["a"]}), []),
     ],
 )
-def test_a_node_is_needed_unless_the_others_can_form_a_majority(standby, needed):
-    assert needs_any(with_shards(view_of("abcde"), "abc", "abcde"), "a", standby) == needed
+def test_a_node_is_needed_unless_the_others_can_form_a_majority(reachability, needed):
+    assert needs_any(with_shards(view_of("abcde"), "abc", "abcde"), "a", reachability) == needed
 
 
 def test_the_healthiest_voter_succeeds_a_leader_but_never_a_damaged_one():

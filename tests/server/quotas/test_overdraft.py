@@ -16,7 +16,7 @@ from kvstore.runs import transitions
 from kvstore.runs.keys import RunKeys
 from kvstore.server.meta.policy import Alarm, Tenant
 from kvstore.server.quotas.overdraft import (
-    BLAME_SECONDS,
+    FADE_SECONDS,
     OVERDRAFT_BYTES_MIN,
     OVERDRAFT_LEASES,
     Overdrafts,
@@ -161,7 +161,7 @@ def test_writes_that_add_nothing_excuse_no_endless_growth_of_another_kind():
         with contextlib.suppress(QuotaExceeded):
             full.churn("signals")
         full.grow("messages")
-    assert full.size <= 2 * QUOTA + 2 * LIMIT + 3 * BLAME_SECONDS * MIB
+    assert full.size <= 2 * QUOTA + 2 * LIMIT + 3 * FADE_SECONDS * MIB
 
 
 @pytest.mark.parametrize("seed", range(2))
@@ -173,7 +173,7 @@ def test_no_mix_of_writes_and_deletes_escapes(seed):
             full.write(storing(KEYS[rng.choice(list(KEYS))], size=MIB))
             full.measure(rng.choice([0, MIB, MIB]))
         full.measure(-MIB * (rng.random() < 0.2 and full.size > 2 * QUOTA))
-        assert full.size <= QUOTA + len(KEYS) * (LIMIT + MIB) + BLAME_SECONDS * MIB
+        assert full.size <= QUOTA + len(KEYS) * (LIMIT + MIB) + FADE_SECONDS * MIB
     assert full.size > 3 * LIMIT
 
 

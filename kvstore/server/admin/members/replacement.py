@@ -27,7 +27,7 @@ from kvstore.server.admin.placement import PlacementAdmin
 from kvstore.server.meta.desired_state import draining_key
 from kvstore.server.meta.member_status import Gossip
 from kvstore.server.meta.members import Member, MemberRecord, Records, encode_member, member_key, removed_key
-from kvstore.server.meta.replacement import Verdict
+from kvstore.server.meta.replacement import ReplacementAnswer
 from kvstore.server.multiraft.driver import HostDriver
 from kvstore.server.placement.driver import WARMING_UP
 from kvstore.server.placement.model.safety import has_quorum, is_restored, unreported_keyspace
@@ -93,7 +93,7 @@ class ReplacementAdmin:
     def _is_connected(self, node: str) -> bool:
         return node == self._environment.node or self._host.core.liveness.is_alive(node)
 
-    async def _admit(self, *, cluster: str, former: str, member: MemberRecord, dry_run: bool) -> Verdict:
+    async def _admit(self, *, cluster: str, former: str, member: MemberRecord, dry_run: bool) -> ReplacementAnswer:
         self._check_cluster(cluster)
         if (place := self._environment.addresses.get(former)) is not None:  # which bounds the dictionary
             if place.address == member.address:
@@ -101,10 +101,10 @@ class ReplacementAdmin:
             else:
                 self._duplicates.note(former, member.address)
         call = calls.replace_member(cluster=cluster, former=former, member=member, dry_run=dry_run)
-        verdict = await self._node.at_leader(META_SHARD, call)
-        if verdict.final:  # it exits
+        answer = await self._node.at_leader(META_SHARD, call)
+        if answer.final:  # it exits
             self._asked_ms.pop(former, None)
-        return verdict
+        return answer
 
     def _check_cluster(self, cluster: str) -> None:
         if cluster != self._cluster:
@@ -112,7 +112,9 @@ class ReplacementAdmin:
 
     # -- on the meta leader ------------------------------------------------------------------------------------------
 
-    async def _replace_here(self, *, cluster: str, former: str, member: MemberRecord, dry_run: bool) -> Verdict:
+    async def _replace_here(
+        self, *, cluster: str, former: str, member: MemberRecord, dry_run: bool
+    ) -> ReplacementAnswer:
         """Idempotent: a retry after the replacement is accepted."""
         self._check_cluster(cluster)
         await self._node.bind_founders()
@@ -120,48 +122,48 @@ class ReplacementAdmin:
             records = await self._current_records()
             known = records.named(member.name)
             if known is not None and known.record.node == former:
-                verdict = await self._judge(known.record, member, dry_run)
-                if verdict.accepted and not dry_run:
+                answer = await self._judge(known.record, member, dry_run)
+                if answer.accepted and not dry_run:
                     await self._replace(known, member)
-                return verdict
+                return answer
         if known is not None and known.record.node != member.node:
-            return Verdict(obstacle=f"the name {member.name} belongs to another node now", final=True)
+            return ReplacementAnswer(obstacle=f"the name {member.name} belongs to another node now", final=True)
         if known is None and (dry_run or former not in records.removed or member.node in records.removed):
-            return Verdict(obstacle=f"{member.name} was removed from the cluster permanently", final=True)
+            return ReplacementAnswer(obstacle=f"{member.name} was removed from the cluster permanently", final=True)
         if known is None:  # an operator removed the former member after its files were set aside
             await self._join(name=member.name, node_id=member.node, address=member.address, labels=member.labels)
-        return Verdict(accepted=True)
+        return ReplacementAnswer(accepted=True)
 
-    async def _judge(self, former: MemberRecord, successor: MemberRecord, dry_run: bool) -> Verdict:
+    async def _judge(self, former: MemberRecord, successor: MemberRecord, dry_run: bool) -> ReplacementAnswer:
         driver, name, node = self._placement.placement_service.driver, former.name, former.node
         if self._gossip.alive(node):
-            return Verdict(obstacle=f"the cluster still counts {name} at {former.address} as running")
+            return ReplacementAnswer(obstacle=f"the cluster still counts {name} at {former.address} as running")
         if not driver.ready:
-            return Verdict(obstacle=WARMING_UP)
+            return ReplacementAnswer(obstacle=WARMING_UP)
         if not (driver.view.is_lost(node) or await self._is_in_place(former, successor, dry_run=dry_run)):
-            return Verdict(
+            return ReplacementAnswer(
                 obstacle=f"{name} is registered at {former.address}, where this process does not answer, so this "
                 f"directory may be a copy (it can replace {name} once that has been down for dead_after_seconds)"
             )
         return await self._can_do_without(node, name)
 
-    async def _spare_here(self, *, cluster: str, node: str) -> Verdict:
+    async def _spare_here(self, *, cluster: str, node: str) -> ReplacementAnswer:
         """Whether a running member may stop to replace itself. One at a time, or each could count on the other."""
         self._check_cluster(cluster)
         clock = self._environment.clock
         async with self._removing:
             self._node.led(META_SHARD)
             if not self._placement.placement_service.driver.ready:
-                return Verdict(obstacle=WARMING_UP)
+                return ReplacementAnswer(obstacle=WARMING_UP)
             other, until_ms = self._spared
             if other != node and clock.boot_ms() < until_ms:
-                return Verdict(obstacle=f"{self._environment.name_of(other)} goes first")
-            verdict = await self._can_do_without(node, self._environment.name_of(node))
-            if verdict.accepted:
+                return ReplacementAnswer(obstacle=f"{self._environment.name_of(other)} goes first")
+            answer = await self._can_do_without(node, self._environment.name_of(node))
+            if answer.accepted:
                 self._spared = node, clock.boot_ms() + SPARED_MS
-            return verdict
+            return answer
 
-    async def _can_do_without(self, node: str, name: str) -> Verdict:
+    async def _can_do_without(self, node: str, name: str) -> ReplacementAnswer:
         view = self._placement.placement_service.driver.view
         shards = [shard for _, shard in sorted(view.shards.items()) if node in shard.nodes]
         for shard in shards:
@@ -169,18 +171,18 @@ class ReplacementAdmin:
                 count = "its only replica" if len(shard.voters) == 1 else "one of its two replicas"
                 growing = bool(shard.learners) and shard.leader not in (None, node)
                 way_out = self._way_out(shard.keyspace) if len(shard.voters) == 1 and not growing else ""
-                return Verdict(obstacle=f"shard {shard.id} has {count} on {name}{way_out}", final=not growing)
+                return ReplacementAnswer(obstacle=f"shard {shard.id} has {count} on {name}{way_out}", final=not growing)
         if (keyspace := self._unreported_keyspace()) is not None:
-            return Verdict(obstacle=f"a shard of keyspace {keyspace} has no leader, and may depend on {name}")
+            return ReplacementAnswer(obstacle=f"a shard of keyspace {keyspace} has no leader, and may depend on {name}")
         by_leader: dict[str, list[int]] = {}
         for shard in shards:
             if shard.leader is None or shard.leader == node or not has_quorum(view, shard):
-                return Verdict(obstacle=f"shard {shard.id} has no working majority without {name}")
+                return ReplacementAnswer(obstacle=f"shard {shard.id} has no working majority without {name}")
             by_leader.setdefault(shard.leader, []).append(shard.id)
         answers = await asyncio.gather(*(self._confirm_at(leader, led, node) for leader, led in by_leader.items()))
         if lacking := [shard for answer in answers for shard in answer]:
-            return Verdict(obstacle=f"shard {min(lacking)} has no working majority without {name}")
-        return Verdict(accepted=True)
+            return ReplacementAnswer(obstacle=f"shard {min(lacking)} has no working majority without {name}")
+        return ReplacementAnswer(accepted=True)
 
     async def _is_in_place(self, former: MemberRecord, successor: MemberRecord, *, dry_run: bool) -> bool:
         """A cloned machine may advertise an address that it does not have. In a dry run, nothing listens yet."""

@@ -155,7 +155,7 @@ class Observation:
             while True:
                 self.look()
                 self.health.sample()
-                self._host.following.look()
+                self._host.lag.look()
                 await asyncio.sleep(LOOK_SECONDS)
         finally:
             self._census.cancel()
@@ -257,7 +257,7 @@ class Observation:
             "bounds": list(metrics.commit_seconds.bounds),
             "failed": [one.group for one in self._host.core.replicas.values() if one.failed][:LISTED_MAX],
             "damaged": [one.group for one in self._host.core.replicas.values() if one.healing.damaged][:LISTED_MAX],
-            "not_following": self._host.following.shards_not_following(),
+            "not_following": self._host.lag.shards_not_following(),
             "disk_full": environment.disk_full,
             "space": environment.disk_space.describe(),
             "disk_slow": environment.health.record.is_stalled,

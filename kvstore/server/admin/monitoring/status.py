@@ -94,7 +94,7 @@ class NodeStatus:
     def _replica_status(self, replica: Replica) -> documents.ReplicaStatus:
         raw = replica.raw
         leader = self._environment.address_of(replica.leader_node)
-        not_following = self._host.following.not_following(replica)
+        not_following = self._host.lag.not_following(replica)
         status: documents.ReplicaStatus = {
             "id": replica.group,
             "replica_id": replica.replica_id,
@@ -113,7 +113,7 @@ class NodeStatus:
             "following": replica.replica_id not in not_following,
         }
         if replica.is_leader:
-            status["peers"] = self._host.following.peers(replica, not_following)
+            status["peers"] = self._host.lag.peers(replica, not_following)
         elif replica.removed or self._router.route_of(replica.group) is None:
             status["retired"] = True
         return status

@@ -25,7 +25,7 @@ from kvstore.server.admin.peers.rpc import AdminCall
 from kvstore.server.config.cluster_secrets import accepts_unsigned, signing_secret
 from kvstore.server.meta.bootstrap import ASK_SECONDS, FoundingState
 from kvstore.server.meta.members import MemberRecord, Records
-from kvstore.server.meta.replacement import Verdict
+from kvstore.server.meta.replacement import ReplacementAnswer
 from kvstore.server.transport.crash_detection import Reach, probe
 from kvstore.server.transport.peer_dialer import PLAINTEXT, PeerDialer
 
@@ -123,7 +123,7 @@ class PeerClient:
 
     async def replace_member(
         self, address: str, *, cluster: str, former: str, member: MemberRecord, dry_run: bool
-    ) -> Verdict:
+    ) -> ReplacementAnswer:
         call = calls.admit_replacement(cluster=cluster, former=former, member=member, dry_run=dry_run)
         return await self.admin(address, call)
 

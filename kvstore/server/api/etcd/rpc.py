@@ -7,7 +7,7 @@ from typing import Any, Protocol
 
 from kvstore.server.api.etcd.request_limits import DEFAULT_LIMITS, RequestLimits
 from kvstore.server.api.etcd.traffic import MethodCounts, Traffic
-from kvstore.server.api.etcd.write_order import Arrivals, OnWrite
+from kvstore.server.api.etcd.write_order import OnWrite, WatchArrivals
 from kvstore.server.resources.long_work import Slices
 from kvstore.server.service.authenticator import Caller
 from kvstore.server.service.availability import Shown
@@ -64,7 +64,7 @@ class Call:
     limits: RequestLimits = DEFAULT_LIMITS  # the keyspace's, when the call began
     shown: Shown = field(default_factory=Shown)  # the keyspace's; no serializable read returns an earlier revision
     on_write: OnWrite | None = None  # if it follows an unanswered watch request; it is then never `direct`
-    arrivals: Arrivals | None = None  # of a watch stream, if its connection can also carry writes
+    arrivals: WatchArrivals | None = None  # of a watch stream, if its connection can also carry writes
 
     def slices(self) -> Slices:
         """Paces long work in the keyspace's turn."""

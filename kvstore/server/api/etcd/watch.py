@@ -76,7 +76,7 @@ class WatchStream:
         self._postponed: list[Message] = []  # sent after that fragment; holds only responses already in progress
         self._failed: asyncio.Future[BaseException] = asyncio.get_running_loop().create_future()
         self._tasks = Tasks(self._fail)
-        self._answers: asyncio.Queue[tuple[_Answer, int]] = asyncio.Queue(REQUESTS_MAX)  # with `Arrivals.taken`
+        self._answers: asyncio.Queue[tuple[_Answer, int]] = asyncio.Queue(REQUESTS_MAX)  # with `WatchArrivals.taken`
         self._watches: dict[int, EtcdWatch] = {}
         self._next_id = 0
         self._revision = 0  # the highest in any response

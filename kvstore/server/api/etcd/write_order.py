@@ -61,7 +61,7 @@ class WriteOrder:
     __slots__ = ("_begun", "_writes", "calls", "waiting")
 
     def __init__(self) -> None:
-        self.waiting: dict[Arrivals, None] = {}  # the streams that have unanswered requests
+        self.waiting: dict[WatchArrivals, None] = {}  # the streams that have unanswered requests
         self._writes: dict[asyncio.Future[Any], tuple[int, int]] = {}  # in flight: their call's number, and their own
         self.calls = self._begun = 0
 
@@ -89,7 +89,7 @@ class WriteOrder:
         return [one for one, (call, number) in self._writes.items() if call > mark.calls and number <= mark.writes]
 
 
-class Arrivals:
+class WatchArrivals:
     """When the unanswered requests of one watch stream arrived. A request is identified by the offset of its end."""
 
     def __init__(self, order: WriteOrder, hold: Callable[[int], None]) -> None:

@@ -72,29 +72,29 @@ class RunStreamEndpoint(RunRequests):
         keyspace, (run_id, name) = decode_name(segment_of(request, 3), "keyspace"), _names(request)
         service = self._service.acting_for(caller_of(request))
         source = _Source(service, self._ranges, keyspace, timeout_of(request, query, self._limits))
-        async with aclosing(_Feed(streams.Follower(run_id, name, after), source, after)) as feed:
+        async with aclosing(_Feed(streams.StreamTail(run_id, name, after), source, after)) as feed:
             await require(store, run_id)
             return await self._watches.serve(request, keyspace, feed.relay, feed.closing)
 
 
 class _Feed:
-    def __init__(self, follower: streams.Follower, source: streams.Source, after: int) -> None:
-        self._follower = follower
+    def __init__(self, tail: streams.StreamTail, source: streams.Source, after: int) -> None:
+        self._tail = tail
         self._source = source
         self._after = after
 
     async def relay(self, write: Write) -> bytes:
         await write(b"id: %d\n%s" % (self._after, RETRY), 0)
-        while (run := self._follower.stopped) is None:
+        while (run := self._tail.stopped) is None:
             try:
                 async with asyncio.timeout(KEEPALIVE_SECONDS):
-                    events = await self._follower.next(self._source)
+                    events = await self._tail.next(self._source)
             except KVError as error:
                 return self.closing(error)
             except TimeoutError:
                 await write(KEEPALIVE, 0)
                 continue
-            events = [one for one in events if self._follower.sieve.passes(*one)]
+            events = [one for one in events if self._tail.sieve.passes(*one)]
             held = sum(len(event.value or b"") for _, event in events)
             async for part in _decoded(events):
                 await write(b"".join(b"id: %d\n%s" % (one.position, message(one.kind, one)) for one in part), held)
@@ -107,7 +107,7 @@ class _Feed:
         return message("error", msgspec.Raw(body))
 
     async def aclose(self) -> None:
-        await self._follower.close()
+        await self._tail.close()
 
 
 class _Source:

@@ -36,7 +36,7 @@ class _Marks:
     is_resting: bool = False  # it hibernated with everyone in step
 
 
-class Following:
+class LagMonitor:
     def __init__(self, replicas: Mapping[int, Replica], environment: Environment) -> None:
         """`replicas` is the host's table, by group."""
         self._replicas = replicas

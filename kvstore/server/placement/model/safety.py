@@ -38,7 +38,7 @@ def relies_on(view: View, node: str, removed: Collection[str], absent: Collectio
 
 
 @dataclass(frozen=True, slots=True)
-class Standby:
+class Reachability:
     """What is known of the nodes at this moment, which the view may not reflect yet. All are node ids."""
 
     absent: Collection[str] = ()  # down, stopping, not answering, or with a stalled disk
@@ -49,13 +49,15 @@ class Standby:
         return one not in self.unheard.get(other, ()) and other not in self.unheard.get(one, ())
 
 
-def needs_any(view: View, nodes: Collection[str], standby: Standby) -> list[int]:
+def needs_any(view: View, nodes: Collection[str], reachability: Reachability) -> list[int]:
     """Return the shards that have a voter on these nodes, and without them no voter that reaches a serving majority."""
 
     def survives(shard: ShardView) -> bool:
-        staying = [node for node in shard.voters if node not in nodes and node not in standby.absent]
-        able = [node for node in staying if view.serves(shard, node) and shard.id not in standby.unusable.get(node, ())]
-        return any(sum(standby.are_linked(leader, node) for node in able) >= shard.quorum for leader in able)
+        staying = [node for node in shard.voters if node not in nodes and node not in reachability.absent]
+        able = [
+            node for node in staying if view.serves(shard, node) and shard.id not in reachability.unusable.get(node, ())
+        ]
+        return any(sum(reachability.are_linked(leader, node) for node in able) >= shard.quorum for leader in able)
 
     held = (shard for shard in view.shards.values() if any(node in nodes for node in shard.voters))
     return sorted(shard.id for shard in held if not survives(shard))

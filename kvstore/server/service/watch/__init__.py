@@ -2,7 +2,7 @@
 
     local replicas -> tail --+
                              +-> feed -> live watchers, found through `index`
-    leaders -> follower -----+
+    leaders -> pollers ------+
     `recent` or history -> catch_up -> watchers that are listing, resuming or slow
 
 Read first: hub (opening, limits and access), then feed and catch_up. A Delta is true whoever reported it, so sources

@@ -165,7 +165,7 @@ class Feed:
         for delta in pending:
             reached = lowest(self.frontier, delta.start, delta.end)
             if reached is None or reached < delta.after:
-                continue  # the follower fills the gap first; taking only some keys would divide a revision
+                continue  # the poller fills the gap first; taking only some keys would divide a revision
             if self._round is not None:
                 self._waiting_bytes += OVERHEAD_BYTES + size_of(delta.changes)
             self._waiting += take(self.frontier, delta)

@@ -172,7 +172,7 @@ class WatchHub:
         if keyspace in self._keyspaces:
             self._keyspaces[keyspace].feed.publish(deltas)
             if not deltas:  # the replica left a gap
-                self._keyspaces[keyspace].followers.tick()
+                self._keyspaces[keyspace].pollers.tick()
 
     def _on_crash(self, error: BaseException) -> None:
         """A watch that depended on the task would stall silently, so all must resume."""
@@ -196,9 +196,9 @@ class WatchHub:
             tick += 1
             self._check_callers()
             for number, keyspace in list(self._keyspaces.items()):
-                keyspace.followers.tick()
+                keyspace.pollers.tick()
                 self._tick_keyspace(number, keyspace, tick)
-                if not keyspace.weight and not keyspace.followers:
+                if not keyspace.weight and not keyspace.pollers:
                     del self._keyspaces[number]
             if tick % 10 == 0:
                 self._tail.expire()

@@ -18,7 +18,7 @@ from kvstore.server.metrics import Metrics
 from kvstore.server.service.watch.catch_up import CatchUp
 from kvstore.server.service.watch.deltas import lowest, part_of
 from kvstore.server.service.watch.feed import Feed
-from kvstore.server.service.watch.follower import Followers
+from kvstore.server.service.watch.pollers import Pollers
 from kvstore.server.service.watch.retry import retrying
 from kvstore.server.service.watch.source import Source
 from kvstore.server.service.watch.watcher import Group, RevisionWatch, Watcher
@@ -35,7 +35,7 @@ class KeyspaceWatches:
         self.count = 0
         self.weight = 0  # of all its watchers
         self.feed = Feed(source, tasks, metrics, self._on_behind)
-        self.followers = Followers(self.feed, source, tasks)
+        self.pollers = Pollers(self.feed, source, tasks)
         self._catch_up = CatchUp(self.feed, source, tasks, metrics, charge)
         self._origin = origin
         self._source = source
@@ -60,8 +60,8 @@ class KeyspaceWatches:
         if isinstance(request, RevisionWatch):
             self._source.tail.observe(self._source.route(b"").id)
             self.feed.begin(b"", b"", request.current)
-            self.followers.follow(b"", b"")
-            watcher.expect, watcher.latest = self.followers.expect, self.feed.frontier
+            self.pollers.follow(b"", b"")
+            watcher.expect, watcher.latest = self.pollers.expect, self.feed.frontier
             watcher.position.advance(request.start, request.end, request.after)
         else:
             await self._find_position(watcher, seconds)
@@ -116,7 +116,7 @@ class KeyspaceWatches:
     async def _read_revision(self, route: Route, resumed: Position, current: Position) -> None:
         revision = await self._source.revision(route)
         self.feed.begin(route.start, route.end, revision)
-        self.followers.follow(route.start, route.end)
+        self.pollers.follow(route.start, route.end)
         reached = [one for _, _, one in resumed.within(route.start, route.end)]
         if max(reached) > revision:
             raise InvalidResumeToken("the resume token is ahead of the keyspace")

@@ -75,7 +75,7 @@ class Tail:
         if not self._queued:
             self._router.after_iteration(self._flush)
         queued = self._queued.setdefault(keyspace, [])
-        if delta is not None:  # unreported changes leave a gap in the revisions, which the follower finds
+        if delta is not None:  # unreported changes leave a gap in the revisions, which the poller finds
             queued.append(delta)
 
     def _flush(self) -> None:

@@ -72,7 +72,7 @@ class Watcher:
         self.weight, self.size = 1 + text_bytes // WEIGHT_BYTES, WATCH_BYTES + text_bytes * 5 // 4
         self.position = Position([(request.start, UNLISTED)], request.end)  # not updated while the watcher is live
         self.frontier: Position | None = None  # what its feed has sent, while it is live
-        self.expect: Callable[[int], None] | None = None  # `Followers.expect`, once a RevisionWatch is open
+        self.expect: Callable[[int], None] | None = None  # `Pollers.expect`, once a RevisionWatch is open
         self.latest: Position | None = None  # its feed's frontier, likewise
         self.cursor = b""  # where catching up continues, so that shards take turns
         self.closed = False

@@ -141,7 +141,7 @@ async def test_a_watch_waits_only_for_the_writes_that_can_precede_its_revision()
         finish = order.observe_call()(Put(0, b"k", b""), None, future)
         return lambda revision: future.set_result(finish(None, revision))
 
-    arrivals = write_order.Arrivals(order, held.append)
+    arrivals = write_order.WatchArrivals(order, held.append)
     write()  # precedes the request
     arrivals.receive(10)
     slow, fast = write(), write()

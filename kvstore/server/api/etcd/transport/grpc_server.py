@@ -27,7 +27,7 @@ from kvstore.server.api.etcd.read_again import WAIT_SECONDS_MAX, only_reads
 from kvstore.server.api.etcd.rpc import Call, Message, Method, RpcError, Status
 from kvstore.server.api.etcd.transport import grpc_wire as wire
 from kvstore.server.api.etcd.transport.http2 import STREAM_BYTES, Exchange, Headers, Http2Connection
-from kvstore.server.api.etcd.write_order import Arrivals, WriteOrder
+from kvstore.server.api.etcd.write_order import WatchArrivals, WriteOrder
 from kvstore.server.api.http.connection_slots import OVER_SHARE
 from kvstore.server.metrics import Metrics
 from kvstore.server.resources.memory import BULK_RESPONSE_BYTES, UNMETERED_BYTES, response_lane
@@ -344,7 +344,7 @@ class _Unary(_Rpc):
 class _Streaming(_Rpc):
     """Implements rpc.Stream."""
 
-    _arrivals: Arrivals | None = None
+    _arrivals: WatchArrivals | None = None
 
     def start(self) -> None:
         self._buffer = bytearray()
@@ -356,7 +356,7 @@ class _Streaming(_Rpc):
         self.hold(STREAM_BYTES)  # for the handler's tasks
         if self.method.request is pb.WatchRequest:
             order = self.server.orders.setdefault(self.connection, WriteOrder())
-            self._arrivals = self.call.arrivals = Arrivals(order, self.hold)
+            self._arrivals = self.call.arrivals = WatchArrivals(order, self.hold)
         self._run(self._handle())
 
     def _conclude(self, code: str) -> None:

@@ -1,4 +1,4 @@
-"""A follower's upkeep of its history: when to merge a chain into a base, and how far to prune."""
+"""A follower's maintenance of its history: when to merge a chain into a base, and how far to prune."""
 
 import logging
 import random
@@ -21,7 +21,7 @@ REBASE_BYTES_MIN = 64 * MIB
 REBASE_PIECES = 20_000  # a restore holds a chain's manifests in memory
 
 
-class Upkeep:
+class ChainMaintenance:
     """The coroutines raise the store's errors."""
 
     def __init__(self, shared: Shared, claim: Claim, cluster_id: str, rng: random.Random) -> None:

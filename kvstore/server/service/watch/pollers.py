@@ -3,7 +3,7 @@
 While a local replica supplies the changes, the task only checks that the leader is reachable and not ahead. The check
 is a read that does not wake a hibernating group, except in lease mode. Otherwise the task polls the leader.
 
-Invariant: every listed range of the frontier has a follower. Splits and merges hand ranges over.
+Invariant: every listed range of the frontier has a poller. Splits and merges hand ranges over.
 Invariant: a range becomes unlisted again only when no watcher overlaps it, and the feed is not sending.
 Invariant: the frontier of an etcd keyspace is one revision. It passes over a divided revision in one step.
 """
@@ -31,7 +31,7 @@ POLL_MS = 1_000
 
 
 @dataclass(slots=True)
-class _Follower:
+class _Poller:
     start: bytes
     end: bytes
     wake: asyncio.Event = field(default_factory=asyncio.Event)
@@ -43,100 +43,100 @@ class _Follower:
     merged: bool = False
 
 
-class Followers:
+class Pollers:
     def __init__(self, feed: Feed, source: Source, tasks: Tasks) -> None:
         self._feed = feed
         self._source = source
         self._tasks = tasks
         self._loop = asyncio.get_running_loop()
-        self._by_start: dict[bytes, _Follower] = {}  # a shard's start key never changes
+        self._by_start: dict[bytes, _Poller] = {}  # a shard's start key never changes
 
     def __len__(self) -> int:
         return len(self._by_start)
 
     def follow(self, start: bytes, end: bytes) -> None:
-        follower = self._by_start.get(start)
-        if follower is None:
-            follower = self._by_start[start] = _Follower(start, end)
-            self._tasks.spawn(self._run(follower))
-        elif _ends_before(follower.end, end):
-            follower.end = end
-            follower.wake.set()
+        poller = self._by_start.get(start)
+        if poller is None:
+            poller = self._by_start[start] = _Poller(start, end)
+            self._tasks.spawn(self._run(poller))
+        elif _ends_before(poller.end, end):
+            poller.end = end
+            poller.wake.set()
 
     def expect(self, revision: int) -> None:
         """The only shard has reached this revision. If its replica here has not, poll the leader now.
 
         A replica that was removed or cut off stops applying entries, and would otherwise wait for the next check.
         """
-        follower = self._by_start.get(b"")
-        if follower is not None and self._is_behind(follower, revision):
-            follower.revision = max(follower.revision, revision)
-            follower.wake.set()
+        poller = self._by_start.get(b"")
+        if poller is not None and self._is_behind(poller, revision):
+            poller.revision = max(poller.revision, revision)
+            poller.wake.set()
 
     def tick(self) -> None:
-        """Wake the followers whose check is due, or whose replica lags, was replaced or resized, or left a gap."""
+        """Wake the pollers whose check is due, or whose replica lags, was replaced or resized, or left a gap."""
         self._feed.flush()
-        for follower in self._by_start.values():
-            if (state := follower.local) is not None and (
-                self._loop.time() - follower.checked_at >= CHECK_SECONDS
+        for poller in self._by_start.values():
+            if (state := poller.local) is not None and (
+                self._loop.time() - poller.checked_at >= CHECK_SECONDS
                 or self._source.tail.state_of(state.group) is not state
-                or state.descriptor.version != follower.version
-                or state.revision < follower.revision
-                or self._is_behind(follower, state.revision)
+                or state.descriptor.version != poller.version
+                or state.revision < poller.revision
+                or self._is_behind(poller, state.revision)
             ):
-                follower.wake.set()
+                poller.wake.set()
 
-    async def _run(self, follower: _Follower) -> None:
+    async def _run(self, poller: _Poller) -> None:
         try:
-            while self._is_needed(follower) or self._feed.is_sending:
-                follower.local = None
-                follower.wake.clear()
+            while self._is_needed(poller) or self._feed.is_sending:
+                poller.local = None
+                poller.wake.clear()
                 try:
-                    await retrying(partial(self._step, follower))
+                    await retrying(partial(self._step, poller))
                 except KVError as error:
-                    for group in list(self._feed.overlapping(follower.start, follower.end)):
+                    for group in list(self._feed.overlapping(poller.start, poller.end)):
                         finish(self._feed.report_progress([group]))
                         for watcher in list(group.watchers):
                             watcher.close(error)
-                if follower.merged:
+                if poller.merged:
                     return
-                await (asyncio.sleep(0) if follower.local is None else follower.wake.wait())
-            self._feed.forget(follower.start, follower.end)
+                await (asyncio.sleep(0) if poller.local is None else poller.wake.wait())
+            self._feed.forget(poller.start, poller.end)
         finally:
-            del self._by_start[follower.start]
+            del self._by_start[poller.start]
 
-    def _is_needed(self, follower: _Follower) -> bool:
-        group = follower.needed_by
-        if group is None or not group.watchers or not overlap(group.start, group.end, follower.start, follower.end):
-            follower.needed_by = next(self._feed.overlapping(follower.start, follower.end), None)
-        return follower.needed_by is not None
+    def _is_needed(self, poller: _Poller) -> bool:
+        group = poller.needed_by
+        if group is None or not group.watchers or not overlap(group.start, group.end, poller.start, poller.end):
+            poller.needed_by = next(self._feed.overlapping(poller.start, poller.end), None)
+        return poller.needed_by is not None
 
-    def _is_behind(self, follower: _Follower, revision: int) -> bool:
-        reached = lowest(self._feed.frontier, follower.start, follower.end)
+    def _is_behind(self, poller: _Poller, revision: int) -> bool:
+        reached = lowest(self._feed.frontier, poller.start, poller.end)
         return reached is not None and reached < revision
 
-    async def _step(self, follower: _Follower) -> None:
+    async def _step(self, poller: _Poller) -> None:
         feed, source = self._feed, self._source
-        route = source.route(follower.start)
-        if route.start != follower.start:
-            self.follow(route.start, follower.end)
-            follower.merged = True
+        route = source.route(poller.start)
+        if route.start != poller.start:
+            self.follow(route.start, poller.end)
+            poller.merged = True
             return
-        if _ends_before(route.end, follower.end):
-            self.follow(route.end, follower.end)
-        follower.end = route.end
+        if _ends_before(route.end, poller.end):
+            self.follow(route.end, poller.end)
+        poller.end = route.end
         if any(revision == UNLISTED for _, _, revision in feed.frontier.within(route.start, route.end)):
             feed.begin(route.start, route.end, await source.revision(route))
         state = source.tail.observe(route.id)
         feed.publish(source.recent(feed.frontier, route.start, route.end))
         feed.flush()
-        if state is None or state.revision < follower.revision or self._is_behind(follower, state.revision):
-            await self._poll(follower, route)
+        if state is None or state.revision < poller.revision or self._is_behind(poller, state.revision):
+            await self._poll(poller, route)
         else:
-            follower.revision = await source.revision(route, POLL_MS)
-            follower.local, follower.version, follower.checked_at = state, route.version, self._loop.time()
+            poller.revision = await source.revision(route, POLL_MS)
+            poller.local, poller.version, poller.checked_at = state, route.version, self._loop.time()
 
-    async def _poll(self, follower: _Follower, route: Route) -> None:
+    async def _poll(self, poller: _Poller, route: Route) -> None:
         feed, source = self._feed, self._source
         before = part_of(feed.frontier, route.start, route.end)
         try:
@@ -152,7 +152,7 @@ class Followers:
             if before.pieces() != part_of(feed.frontier, route.start, route.end).pieces():
                 return
             state = source.tail.state_of(route.id)
-            if state is not None and not self._is_behind(follower, state.revision):
+            if state is not None and not self._is_behind(poller, state.revision):
                 raise Unavailable("its replica here is behind") from None  # and may yet apply the missing changes
             feed.skip(route.start, route.end, revision)
             return
