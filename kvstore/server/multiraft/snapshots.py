@@ -221,12 +221,12 @@ class Snapshots:
         flushed = replica.log.snapshot()
         return flushed is not None and peer.match < flushed.index
 
-    async def _release(self, replica: Replica, index: int) -> None:
+    async def _count_receiver_as_copy(self, replica: Replica, index: int) -> None:
         """Call before the receiver can install a snapshot, after which the sender is no longer the only copy."""
         allowed: asyncio.Future[bool] = asyncio.get_running_loop().create_future()
         if replica.state is None or self.core.replicas.get(replica.group) is not replica:
             raise SnapshotLost("the replica was removed")
-        replica.losses.release(replica.state, index, allowed.set_result)
+        replica.losses.count_learners_as_copies(replica.state, index, allowed.set_result)
         if not await asyncio.wait_for(asyncio.shield(allowed), RESUME_SECONDS):
             raise SnapshotLost("later entries were applied without a damaged record")
 
@@ -253,7 +253,7 @@ class Snapshots:
             if replica.log.first_index() > index + 1:
                 raise SnapshotLost("the log entries that follow the snapshot have been compacted")
             if (chunk := reader.chunk(number)) is None:
-                await self._release(replica, index)
+                await self._count_receiver_as_copy(replica, index)
             return chunk
 
         installed = False

@@ -17,14 +17,15 @@ For example, the state is flushed up to entry 10, and the record of key k is dam
 5. A flush reaches entry 12. No replay can need the loss any more, and the replica forgets it.
 
 Another replica knows nothing of the loss, and would apply entry 11 differently. A new learner is harmless as long as it
-has no data, so the identity records which learners those are (`expect`). The leader completes a snapshot only if it
-includes every entry that depends on a loss (`release`). From then on, the leader is not the only copy.
+has no data, so the identity records which learners those are (`note_empty_learner`). The leader completes a snapshot
+only if it includes every entry that depends on a loss (`count_learners_as_copies`). From then on, the leader is not the
+only copy.
 
 Invariant: a loss begins or ends durably before any entry depends on that. A replay therefore sees the same losses.
 Invariant: an entry that an earlier process may have acknowledged begins a loss only if that cannot change an outcome,
            or if the operator has accepted it (`--accept-loss`). Otherwise the replica stops.
 Invariant: no other replica applies an entry that depends on a loss. A learner is a copy from the moment at which its
-           snapshot may be complete (`release`), and that snapshot includes all such entries.
+           snapshot may be complete, and that snapshot includes all such entries.
 """
 
 from collections.abc import Callable, Iterator, Sequence
@@ -132,7 +133,7 @@ class Losses:
         if isinstance(error, FileDamaged) or not self.is_only_copy(state):
             raise error
 
-    def expect(self, state: ShardState, learner: int) -> None:
+    def note_empty_learner(self, state: ShardState, learner: int) -> None:
         """Record that a learner has no data yet, so that it does not count as a copy. Call before proposing it.
 
         Replica ids rise, so one number covers all such learners.
@@ -140,11 +141,12 @@ class Losses:
         if not self._log.identity.empty_from and self.is_only_copy(state):
             self._save(replace(self._log.identity, empty_from=learner))
 
-    def release(self, state: ShardState, index: int, done: Callable[[bool], None]) -> None:
-        """Count the learners as copies. `done` learns whether a snapshot taken at `index` may now be completed."""
+    def count_learners_as_copies(self, state: ShardState, index: int, done: Callable[[bool], None]) -> None:
+        """Call before completing a snapshot taken at `index`. `done` gets True once the learners durably count as
+        copies, or False if the snapshot lacks an entry that depends on a loss and so must not be completed."""
         identity = self._log.identity
         if self._after_flush is not None:
-            self._after_flush.append(partial(self.release, state, index, done))
+            self._after_flush.append(partial(self.count_learners_as_copies, state, index, done))
         elif self._healed_at > index or not all(0 < one.until <= index + 1 for one in identity.losses):
             self.end_all(state)  # so that a later snapshot can be
             self._environment.flush_wanted = True

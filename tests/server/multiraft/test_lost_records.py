@@ -371,7 +371,7 @@ async def test_a_learner_never_gets_a_snapshot_from_before_the_healing(settings)
         await fill(copy)
         (spare,) = copy.world.others(copy.node)
         snapshots, healed = copy.node.host.snapshots, asyncio.Event()
-        release = snapshots._release
+        count_as_copy = snapshots._count_receiver_as_copy
 
         async def heal_first(*arguments):
             if not healed.is_set():
@@ -379,9 +379,9 @@ async def test_a_learner_never_gets_a_snapshot_from_before_the_healing(settings)
                 await copy.write(HEALS[0])
                 copy.node.host.flusher.begin()
                 healed.set()
-            await release(*arguments)
+            await count_as_copy(*arguments)
 
-        snapshots._release = heal_first
+        snapshots._count_receiver_as_copy = heal_first
         await change(copy).add(spare.node)
         assert spare.states.get(PREFIX + b"k") == await copy.get(b"k") == Found(b"new", 4, 4, 1)
 

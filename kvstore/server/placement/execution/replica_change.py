@@ -115,7 +115,7 @@ class ReplicaChange:
             return place.replica_id
         replica_id = id_of_addition(replica.raw.last_index + 1)
         assert replica.state is not None
-        replica.losses.expect(replica.state, replica_id)
+        replica.losses.note_empty_learner(replica.state, replica_id)
         context = encode_context(ConfContext(nodes=((replica_id, node),)))
         single = ConfChangeSingle(ConfChangeKind.ADD_LEARNER, replica_id)
         index = await self._change(single, context=context)
