@@ -83,7 +83,7 @@ async def test_a_follower_first_applies_the_delete_that_it_has_logged(monkeypatc
         with monkeypatch.context() as patch:
             patch.setattr(Applier, "apply_committed", lambda self, one: one is replica or apply_committed(self, one))
             assert await client.delete_range(prefix="blob/") == 40
-            await until(lambda: any(b"blob/" in entry.data for entry in replica.committed))
+            await until(lambda: any(b"blob/" in entry.data for entry in replica.apply_queue.entries))
             defragmenting = asyncio.ensure_future(node.admin.defragment(node.config.name))
             await asyncio.sleep(0.5)
         await client.put("wakes", "the replica")

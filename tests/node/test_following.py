@@ -37,7 +37,7 @@ async def test_no_node_may_stop_on_account_of_a_replica_that_stores_entries_but_
         leader = await cluster.leader()
         await until(lambda: needed_by(cluster, leader, []))
         victim = next(name for name in cluster.nodes if name != leader)
-        cluster.nodes[victim].host.core.replicas[2].committed = deque(maxlen=0)
+        cluster.nodes[victim].host.core.replicas[2].apply_queue.entries = deque(maxlen=0)
         await kv.put("k", "v")
         await until(lambda: not_following(cluster) == [([victim], [2])])
         assert await needed_by(cluster, leader, [2])

@@ -100,6 +100,7 @@ class HostCore:
         self.frozen: dict[int, Replica] = {}  # merge sources, by group
         self.removed: dict[int, Replica] = {}  # removed members awaiting destruction, by group
         self._contradicted: set[int] = set()  # spares `diverged` a visit to every replica
+        self._settled_as: dict[int, tuple[object, ...]] = {}  # by group: `Replica.standing` at the last `_settle`
         config = environment.config
         self._election_ticks = election_ticks = election_ticks_of(config)
         self.liveness = Liveness(silent_ticks_max=election_ticks, tick_ms=config.tick_ms)
@@ -132,6 +133,7 @@ class HostCore:
         self.dirty.pop(group, None)
         self.removed.pop(group, None)
         self.frozen.pop(group, None)
+        self._settled_as.pop(group, None)
         self.hibernation.drop(group)
         self.read_rounds.drop(group)
         self.gets.shards.drop(group)
@@ -490,9 +492,9 @@ class HostCore:
         began = environment.clock.perf()
         environment.slow.iteration_ms = now_ms = environment.clock.boot_ms()
         self.applier.begin_iteration(began)
-        waiting = len(replica.committed)
+        waiting = len(replica.apply_queue.entries)
         step(replica)
-        if len(replica.committed) < waiting:
+        if len(replica.apply_queue.entries) < waiting:
             environment.metrics.apply_seconds.observe(environment.clock.perf() - began)
         if replica.has_work and self.replicas.get(replica.group) is replica:
             self.mark(replica)
@@ -556,9 +558,9 @@ class HostCore:
         if self.replicas.get(replica.group) is not replica:
             return
         standing = replica.standing
-        if standing == replica.settled_as and self.hibernation.is_settled(replica):
+        if standing == self._settled_as.get(replica.group) and self.hibernation.is_settled(replica):
             return  # the common case under load
-        replica.settled_as = standing
+        self._settled_as[replica.group] = standing
         self.peer_set.settle(replica.group, replica.state, now_ms)
         if replica.take_leader_change():
             self.leadership_changed = True

@@ -11,7 +11,6 @@ import asyncio
 import contextlib
 import logging
 from dataclasses import dataclass, field
-from functools import partial
 
 import msgspec
 
@@ -58,6 +57,7 @@ class _Job:
     state: ShardState
     started_ms: int
     expiry: asyncio.TimerHandle
+    after: int | None  # the state is captured at the first empty entry past this index; None = no such wait
     captured: asyncio.Event = field(default_factory=asyncio.Event)
     hasher: StateHash | None = None
     progress: HashProgress = field(default_factory=HashProgress)
@@ -72,6 +72,7 @@ class HostHashes:
         self._environment = host.environment
         self._jobs: dict[int, _Job] = {}
         self._closed = False
+        host.core.applier.on_empty_entry = self._on_empty_entry
 
     def start(self, shard: int, check: str, after: int | None) -> Position:
         """Capture the state now, or at the first empty entry past index `after`. Raises Unavailable, Overloaded."""
@@ -83,21 +84,20 @@ class HostHashes:
             raise Unavailable("the disk is nearly full")
         if len(self._jobs) >= JOBS_MAX:
             raise Overloaded(f"{JOBS_MAX} consistency checks are already running on this node")
-        job = _Job(check, replica, replica.state, self._environment.clock.boot_ms(), self._expire_later(shard))
+        job = _Job(check, replica, replica.state, self._environment.clock.boot_ms(), self._expire_later(shard), after)
         self._jobs[shard] = job
         if after is None:
             with reading(replica):
                 self._capture(job)
-        else:
-            replica.on_empty_entry = partial(self._on_empty_entry, job, after)
         return Position(job.state.applied_index, job.state.applied_term, replica.raw.term)
 
-    def _on_empty_entry(self, job: _Job, after: int, index: int) -> None:
-        if index > after and job.replica.state is job.state:
+    def _on_empty_entry(self, replica: Replica, index: int) -> None:
+        job = self._jobs.get(replica.group)
+        if job is not None and job.after is not None and index > job.after and replica.state is job.state:
             self._capture(job)
 
     def _capture(self, job: _Job) -> None:
-        job.replica.on_empty_entry = None
+        job.after = None
         job.hasher = StateHash(job.state, self._environment.state_store)
         job.captured.set()
 
@@ -176,7 +176,6 @@ class HostHashes:
         job = self._jobs.pop(shard, None)
         if job is not None:
             job.expiry.cancel()
-            job.replica.on_empty_entry = None
             if job.hasher is not None:
                 job.hasher.close()
             if job.damage is not None and self._is_valid(job):

@@ -39,7 +39,7 @@ class PausedWork:
             if (replica := core.replicas.get(group)) is not None and (work, group) not in self._queued:
                 self._queued.add((work, group))
                 # An entry that is being loaded stays first, or many shards would evict each other's records.
-                first = work is core.environment.long_work.apply and replica.loading is not None
+                first = work is core.environment.long_work.apply and replica.apply_queue.loading is not None
                 work.call(core.keyspace_of(group), partial(self._on_slice, work, group, step), first=first)
         groups.clear()
 

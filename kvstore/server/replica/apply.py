@@ -16,6 +16,7 @@ Invariant: an assertion that fails here stops only this replica. It would recur 
 """
 
 import logging
+from collections.abc import Callable
 
 from kvstore.base.clock import Clock
 from kvstore.base.errors import DamagedRecord
@@ -47,13 +48,14 @@ _CONF_CHANGE = EntryKind.CONF_CHANGE  # looking up an enum member costs as much 
 
 
 class Applier:
-    """Owned by the host, which supplies merge sources and creates the children of splits."""
+    """Owned by the host, which supplies merge sources, creates the children of splits and hashes at empty entries."""
 
     def __init__(self, clock: Clock) -> None:
         self._clock = clock
         self._until = 0.0
         self.left = 0  # operations or changed keys, in this iteration
         self.hand_over: HandOver = lambda target, commit, index: None
+        self.on_empty_entry: Callable[[Replica, int], None] = lambda replica, index: None  # before the next is applied
         self.pending_children: list[PendingChild] = []  # in apply order
 
     def begin_iteration(self, now: float) -> None:
@@ -67,7 +69,7 @@ class Applier:
         """Process a Ready's role change, read states and committed entries."""
         if ready.role_changed:
             replica.on_role_change()
-        replica.committed += ready.committed
+        replica.apply_queue.entries += ready.committed
         if ready.read_states:
             read_path.on_read_states(replica, ready.read_states, replica.environment.slow.iteration_ms)
         self.apply_committed(replica)
@@ -80,7 +82,7 @@ class Applier:
         if replica.failed:
             _pass_over(replica)
             return
-        committed, environment, held = replica.committed, replica.environment, False
+        committed, environment, held = replica.apply_queue.entries, replica.environment, False
         work = environment.long_work.apply
         try:
             while committed:
@@ -121,13 +123,14 @@ class Applier:
             else:
                 replica.fail(f"apply failed after index {applied}: {error!r}")
             return
-        replica.note_held(held)
+        replica.apply_queue.note_held(held)
         if replica.reads.confirmed:
             read_path.serve_confirmed(replica)
 
     def _apply_entry(self, replica: Replica, entry: Entry) -> bool:
         """Return False if the entry has to wait for a merge source."""
-        state, loading, replica.loading = replica.state, replica.loading, None
+        state, queue = replica.state, replica.apply_queue
+        loading, queue.loading = queue.loading, None
         if state is None:
             return True  # the pending snapshot covers this entry
         if entry.index <= state.applied_index:
@@ -142,8 +145,7 @@ class Applier:
         own = proposals.take(index=entry.index, term=entry.term) if proposals.proposed else None
         if not entry.data:
             state.apply_empty(entry.index, entry.term)
-            if replica.on_empty_entry is not None:
-                replica.on_empty_entry(entry.index)
+            self.on_empty_entry(replica, entry.index)
             return True
         stamp, admin, writes = loading.decoded if loading and loading.entry is entry else _decoded(entry, own)
         if admin is not None:
@@ -255,13 +257,13 @@ def _is_overdue(replica: Replica, entry: Entry) -> bool:
 
 def _load_more(replica: Replica, entry: Entry) -> bool:
     """Run a step that prepares a large entry. Returns False if the entry is ready for its last step."""
-    state, loading = replica.state, replica.loading
-    if loading is None or loading.entry is not entry:
+    state, queue = replica.state, replica.apply_queue
+    if queue.loading is None or queue.loading.entry is not entry:
         if state is None or entry.index <= state.applied_index or entry.kind == _CONF_CHANGE or not entry.data:
             return False
         decoded = _decoded(entry, replica.proposals.peek(index=entry.index, term=entry.term))
-        loading = replica.loading = Loading(entry, decoded, state.descriptor, replica.environment.state_store)
-    return loading.step()
+        queue.loading = Loading(entry, decoded, state.descriptor, replica.environment.state_store)
+    return queue.loading.step()
 
 
 def _change_in(entry: Entry) -> tuple[ConfChange, ConfContext]:
@@ -274,8 +276,9 @@ def _change_in(entry: Entry) -> tuple[ConfChange, ConfContext]:
 
 def _pass_over(replica: Replica) -> None:
     """Discard a stopped replica's committed entries. A witness must still know the voters to take part in elections."""
-    while replica.committed and replica.witness:
-        entry = replica.committed.popleft()
+    committed = replica.apply_queue.entries
+    while committed and replica.witness:
+        entry = committed.popleft()
         if entry.kind == _CONF_CHANGE:
             try:
                 change, context = _change_in(entry)
@@ -286,7 +289,7 @@ def _pass_over(replica: Replica) -> None:
             replica.node_of.update(context.nodes)
             replica.raw.store_commit()
         replica.raw.applied_to(entry.index)
-    replica.committed.clear()
+    committed.clear()
 
 
 def _awaits_flush(replica: Replica, entry: Entry, *, deleting: bool) -> bool:

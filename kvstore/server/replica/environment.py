@@ -111,7 +111,7 @@ class WorkLists:
     changed: dict[int, None] = field(default_factory=dict)
     """The replica's condition has changed. Filled by `Replica.on_event`; drained by multiraft/damage/repair."""
     held: dict[int, None] = field(default_factory=dict)
-    """A CommitMerge waits for the local source. `Replica.note_held` fills and drains it; multiraft/core retries."""
+    """A CommitMerge waits for the local source. `ApplyQueue` fills and drains it; multiraft/core retries."""
     behind: dict[int, None] = field(default_factory=dict)
     """Out of budget in this iteration. Filled by apply and read_path; drained by multiraft/core."""
     unflushed: dict[int, None] = field(default_factory=dict)

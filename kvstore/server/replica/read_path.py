@@ -158,7 +158,7 @@ def serve_confirmed(replica: Replica) -> None:
     if state is None or state.merging is not None:
         return
     if not reads.may_serve(state.applied_index):
-        if replica.committed:
+        if replica.apply_queue.entries:
             _serve_unaffected(replica, state)
         return
     environment = replica.environment

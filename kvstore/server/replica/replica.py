@@ -10,8 +10,7 @@ Invariant: a witness's state never changes. Only its Raft core moves on, so `raw
 """
 
 import logging
-from collections import deque
-from collections.abc import Callable, Collection, Sequence
+from collections.abc import Collection, Sequence
 
 from kvstore.base.errors import Code, DamagedRecord
 from kvstore.base.health import Severity
@@ -30,6 +29,7 @@ from kvstore.operations import Mutation, Put, ReadOperation, first_key, traits
 from kvstore.operations.codec import FRAME_TOO_COSTLY
 from kvstore.operations.two_phase import Prepare
 from kvstore.server.replica import admin_command
+from kvstore.server.replica.apply_queue import ApplyQueue
 from kvstore.server.replica.backlog import HEAVY_COST, lane_of
 from kvstore.server.replica.bulk_reads import BulkReads
 from kvstore.server.replica.condition import RUNNING, UNTRUSTED, Condition, Event, after
@@ -40,7 +40,6 @@ from kvstore.server.replica.frames import check_features, command_of, long_probe
 from kvstore.server.replica.healing import Healing
 from kvstore.server.replica.large_results import NO_ROOM, LargeResults
 from kvstore.server.replica.lease_clock import LeaseClock
-from kvstore.server.replica.loading import Loading
 from kvstore.server.replica.lock_waits import LockWaits
 from kvstore.server.replica.losses import Losses
 from kvstore.server.replica.maintainer import FULL_DISK, Maintainer
@@ -58,7 +57,7 @@ from kvstore.server.state.stamp import StampClock
 from kvstore.storage.errors import FileDamaged
 from kvstore.storage.protocol import GroupLog
 from kvstore.wire.stream import Mutate, Read, Refused, Results
-from raft import Entry, LogDiverged, RaftError, RawNode, Role, Status
+from raft import LogDiverged, RaftError, RawNode, Role, Status
 
 logger = logging.getLogger(__name__)
 
@@ -76,12 +75,11 @@ class Replica:
 
     # With over 30 attributes, CPython would give each replica a hash table of its own. Only tests use `__dict__`.
     __slots__ = (
-        "__dict__", "_deposed_at_ms", "_freezing", "_held_at_ms", "_leader_term", "_led", "_probes", "_route_touched",
-        "_routed", "bulk_reads", "committed", "condition", "countdown", "environment", "failed", "group", "healing",
-        "installing", "large_results", "leaders_seen", "lease_clock", "loading", "lock_waits", "log", "losses",
-        "maintainer", "node_of", "on_empty_entry", "opening", "opening_since_ms", "operations_read", "peers_gone",
-        "proposals", "raw", "reads", "removed", "removed_at_ms", "replays_until", "replica_id", "settled_as", "splits",
-        "stamps", "starting", "state",
+        "__dict__", "_deposed_at_ms", "_freezing", "_leader_term", "_led", "_probes", "_route_touched", "_routed",
+        "apply_queue", "bulk_reads", "condition", "countdown", "environment", "failed", "group", "healing",
+        "installing", "large_results", "leaders_seen", "lease_clock", "lock_waits", "log", "losses", "maintainer",
+        "node_of", "opening", "opening_since_ms", "operations_read", "peers_gone", "proposals", "raw", "reads",
+        "removed", "removed_at_ms", "replays_until", "replica_id", "splits", "stamps", "starting", "state",
     )  # fmt: skip
 
     countdown: Countdown  # exists once there is a state
@@ -113,6 +111,7 @@ class Replica:
         context_prefix = f"{replica_id}.{environment.boot}.".encode()
         self.reads = Reads(prefix=context_prefix, timeout_scale=environment.config.timeout_scale)
         self.bulk_reads = BulkReads(environment)
+        self.apply_queue = ApplyQueue(group, environment)
         self.healing = Healing(log.identity)
         self.losses = Losses(group, raw, log, environment)
         self.stamps = StampClock(0 if state is None else state.stamp, environment.clock.boot_ms())
@@ -125,17 +124,12 @@ class Replica:
         self.peers_gone = False  # a peer reported that it destroyed its replica of this group
         self.installing: tuple[bytes, bytes] | None = None  # range of an incoming snapshot; Raft is paused meanwhile
         self.starting = False  # a split child whose identity is not durable yet: it receives but does not send
-        self.on_empty_entry: Callable[[int], None] | None = None  # called with its index, before the next is applied
         self.leaders_seen = 0
         self._leader_term = 0  # of the last one
         self.operations_read = 0  # running total, from which placement derives the read load
         self._led: tuple[int, ShardDescriptor] | None = None  # at the last `take_leader_change`
         self._routed: ShardDescriptor | None = None  # at the last `take_route_change`
         self._route_touched = True  # the role changed or the replica stopped since that call
-        self.settled_as: tuple[object, ...] = ()  # `standing` when the host last settled this replica
-        self.committed: deque[Entry] = deque()  # not applied yet: out of budget, or waiting for a merge source
-        self.loading: Loading | None = None  # the first of them, if it is large
-        self._held_at_ms = -1  # start of the wait for a merge source; -1 = not waiting
         self._deposed_at_ms = -1  # when leadership was lost with proposals pending; -1 = none, or already handled
         self.opening = False  # keys may have fallen due without a leader, so requests wait; see `Upkeep._open`
         self.opening_since_ms = 0  # when it began to lead; 0 = not yet
@@ -219,7 +213,7 @@ class Replica:
         if self.state is not None and self.state.locks.parts:
             return True  # a request may start to wait at any time
         waits = self.reads.rounds or self.reads.waiting or self.healing.damaged or self._deposed_at_ms >= 0
-        return not self.raw.asleep or bool(waits) or self._held_at_ms >= 0
+        return not self.raw.asleep or bool(waits) or self.apply_queue.held_at_ms >= 0
 
     @property
     def has_work(self) -> bool:
@@ -500,7 +494,7 @@ class Replica:
         if self.lock_waits.waiters:
             self.lock_waits.expire()
         self.healing.tick(self.raw)
-        if 0 <= self._held_at_ms < now_ms - HELD_TIMEOUTS_MAX * self.environment.config.election_ms:
+        if 0 <= self.apply_queue.held_at_ms < now_ms - HELD_TIMEOUTS_MAX * self.environment.config.election_ms:
             self.stop_for_rebuild("the local replica of the merge source is unavailable", witness=True)
 
     def propose(self, now: Instant) -> None:
@@ -532,15 +526,6 @@ class Replica:
             metrics.entry_commands.observe(commands / entries, entries)
         else:
             metrics.proposals_dropped += proposals.shed - shed
-
-    def note_held(self, held: bool) -> None:
-        if not held:
-            if self._held_at_ms >= 0:
-                self._held_at_ms = -1
-                self.environment.work.held.pop(self.group, None)
-        elif self._held_at_ms < 0:
-            self._held_at_ms = self.environment.clock.boot_ms()
-            self.environment.work.held[self.group] = None
 
     def note_locks(self) -> None:
         """Notify the resolver if the state has locks or commit records."""
@@ -603,9 +588,7 @@ class Replica:
     def adopt(self, state: ShardState) -> None:
         """Switch to the state of an installed snapshot."""
         self.proposals.skip_to(state.applied_index)
-        self.committed.clear()
-        self.loading = None
-        self.note_held(False)
+        self.apply_queue.abandon()
         self.lock_waits.end_all()
         self.count_anew(state)
         self.state = state
@@ -643,13 +626,10 @@ class Replica:
             return
         assert reason
         self.failed = reason
-        self.loading = None
         self._route_touched = True
         if self.witness:
             work.behind[self.group] = None  # the applier passes over what is committed
-        else:
-            self.committed.clear()
-        self.note_held(False)
+        self.apply_queue.abandon(keep_entries=self.witness)
         self.end_requests(message or reason)
 
     def stop(self, message: str) -> None:

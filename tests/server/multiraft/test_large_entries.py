@@ -82,14 +82,14 @@ async def test_no_step_reads_many_records_and_none_but_the_last_is_visible(monke
         slow_down(leader, monkeypatch)
         write = leader.mutate(batch(b"new"))
         while not write.done():
-            if replica.loading is not None:
+            if replica.apply_queue.loading is not None:
                 assert (store.table_commands, replica.state.applied_index) == (0, index)
             lookups.append(0)
-            await asyncio.sleep(0 if replica.committed else 0.001)
+            await asyncio.sleep(0 if replica.apply_queue.entries else 0.001)
         assert sum(lookups) == len(KEYS)
         assert max(lookups) < len(KEYS) / 3
         assert {replica.state.get(key).value for key in KEYS} == {b"new"}
-        assert (replica.loading, store.cached_bytes) == (None, cached)
+        assert (replica.apply_queue.loading, store.cached_bytes) == (None, cached)
 
 
 @simulated

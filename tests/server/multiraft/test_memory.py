@@ -43,7 +43,7 @@ async def test_a_follower_stops_applying_but_still_stores_entries():
             assert isinstance(await leader.put(b"%d" % number, VALUE), Results)
             await asyncio.sleep(0.05)
         assert memory.table_bytes_max // 2 < sick.states.table_bytes <= memory.table_bytes_max
-        assert sum(len(entry.data) for entry in sick.replica.committed) < memory.unapplied_bytes_max + MIB
+        assert sum(len(entry.data) for entry in sick.replica.apply_queue.entries) < memory.unapplied_bytes_max + MIB
         await asyncio.sleep(30)  # long enough to hibernate
         resume()
         await world.until(lambda: sick.replica.state.applied_index == leader.replica.state.applied_index)

@@ -192,7 +192,9 @@ class GetQueue:
                     readable.add(shard)
                 if replica.reads.fresh_at_ms < round_.began_ms:
                     replica.reads.fresh_at_ms = round_.began_ms
-            elif replica.committed and (keys := replica.proposals.keys_between(state.applied_index, index, term=term)):
+            elif replica.apply_queue.entries and (
+                keys := replica.proposals.keys_between(state.applied_index, index, term=term)
+            ):
                 partly[shard] = keys
             elif replica.raw.has_ready() and self._clock.boot_ms() - round_.began_ms < APPLY_WAIT_MS:
                 self.due = True
