@@ -244,7 +244,7 @@ class HostCore:
                 if replica.corrupt and message.type in LEADER_MESSAGES and message.term >= replica.raw.term:
                     self.rebuildable.append(replica)
                 if replica.witness:
-                    replica.node_of.setdefault(message.from_id, node)
+                    replica.learn_sender(message.from_id, node)
                     self._step(replica, message)
             elif replica.installing:
                 if message.type in LEADER_MESSAGES:
@@ -253,7 +253,8 @@ class HostCore:
                 # The sender missed its own removal, and would block the next owner of its range on that node.
                 self.removed_notices.append((node, envelope.group, message.from_id))
             else:
-                replica.node_of.setdefault(message.from_id, node)
+                if message.from_id not in replica.node_of:  # saves a call for each message
+                    replica.learn_sender(message.from_id, node)
                 if message.support and message.type == MessageType.HEARTBEAT:
                     replica.raw.offer_support(self.read_index.shared.support_for(node))
                 self._step(replica, message)
@@ -453,7 +454,7 @@ class HostCore:
                 self.mark(replica)
 
     def _persist_healed(self, effects: Effects, replica: Replica) -> None:
-        replica.healing.healed = False
+        replica.healing.on_mark_cleared()
         identity = msgspec.structs.replace(replica.log.identity, damaged_at=0)
         replica.log.identity = identity
         effects.writes.append(LogWrite(group=replica.group, identity=identity))

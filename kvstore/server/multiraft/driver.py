@@ -499,7 +499,7 @@ class HostDriver:
         if self._closed or replica is None or replica.replica_id != replica_id:
             logger.info("group %d: replica %d was removed from node %s", group, replica_id, node)
             if replica is not None:
-                replica.peers_gone = True
+                replica.on_peer_gone()
         elif not replica.removed:
             logger.info(
                 "group %d: %s reports that replica %d was removed", group, self.environment.name_of(node), replica_id

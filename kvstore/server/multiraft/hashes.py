@@ -65,7 +65,7 @@ class _Job:
 
 
 class HostHashes:
-    """At most one job per shard; a new check replaces the previous one."""
+    """One per host, whose empty entries it watches. A new check replaces the previous job of its shard."""
 
     def __init__(self, host: HostDriver) -> None:
         self._host = host

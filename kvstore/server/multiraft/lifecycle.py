@@ -235,7 +235,7 @@ class Lifecycle:
         forget_log(self.environment, group, log)
         log.conf_state = ConfState()
         fresh = make_replica(self.environment, group, log, None)
-        fresh.node_of.update(replica.node_of)
+        fresh.learn_nodes(replica.node_of.items())
         if replica.removed:
             fresh.on_removed()
         self.core.add(fresh)
@@ -254,7 +254,7 @@ class Lifecycle:
         descriptor = state.descriptor
         self._admitting.add(group)  # excludes concurrent creation of this group's replica
         self.core.remove(group)
-        self.drop_state(replica)
+        replica.drop_state()
         logger.warning("group %d: dropping the corrupt replica's data; the leader will send a snapshot", group)
 
         def forgotten() -> None:
@@ -264,7 +264,7 @@ class Lifecycle:
             self._admitting.discard(group)
             log.conf_state = ConfState()
             fresh = make_replica(self.environment, group, log, None)
-            fresh.node_of.update(replica.node_of)
+            fresh.learn_nodes(replica.node_of.items())
             self.core.add(fresh)
 
         forget_log(self.environment, group, log, forgotten)
@@ -307,7 +307,7 @@ class Lifecycle:
         replica.end_requests("the replica was removed from this node")
         state = replica.state
         bounds = None if state is None else (state.descriptor.start, state.descriptor.end)
-        self.drop_state(replica)
+        replica.drop_state()
         self.split_apply.on_parent_gone(group)
         logger.info("group %d: destroying local replica %d", group, replica.replica_id)
         self._write_tombstone(group, max(replica.replica_id, up_to_id), bounds)
@@ -323,14 +323,6 @@ class Lifecycle:
                 store.destroy_shard(group, *held, nobody_waits)
 
         self.environment.log_store.submit([LogWrite(group=group, identity=identity, destroy=True)], tombstone_durable)
-
-    def drop_state(self, replica: Replica) -> None:
-        """Free the state incrementally. Freeing up to 200,000 stored results at once would stall the event loop."""
-        state, replica.state = replica.state, None
-        if state is not None:
-            self.environment.state_store.free(state.dismantle())
-            self.environment.state_store.free(replica.countdown.queue.dismantle())
-            self.environment.state_store.free(replica.lease_clock.countdown.queue.dismantle())
 
     def _finish_destruction(self, group: int) -> None:
         """Finish a deletion that a crash interrupted."""

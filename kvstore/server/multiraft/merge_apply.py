@@ -74,8 +74,7 @@ class MergeApply:
         `leave`."""
         for source in sources:
             self._take_out(source, target, index)
-            source.end_requests("its shard has been merged into another one")
-            source.state = None
+            source.on_superseded()
         self.environment.log_store.submit([], done)
 
     def leave(self, sources: Sequence[Replica], target: int) -> None:

@@ -7,7 +7,7 @@ from kvstore.base.limits import COMMIT_LAG_ENTRIES_MAX
 from kvstore.server.config.node import ReadMode
 from kvstore.server.multiraft.core import election_ticks_of
 from kvstore.server.replica.environment import Environment
-from kvstore.server.replica.replica import Replica
+from kvstore.server.replica.replica import Inheritance, Replica
 from kvstore.server.state.shard import ShardState
 from kvstore.server.state.shard_meta import FOUNDING_TERM
 from kvstore.storage.protocol import GroupLog, LogWrite, ReplicaIdentity, nobody_waits
@@ -17,9 +17,16 @@ TERM_SKIP_MAX = 100_000  # two histories of a shard share a term about once in t
 
 
 def make_replica(
-    environment: Environment, group: int, log: GroupLog, state: ShardState | None, *, newborn: bool = False
+    environment: Environment,
+    group: int,
+    log: GroupLog,
+    state: ShardState | None,
+    *,
+    newborn: bool = False,
+    inherited: Inheritance | None = None,
+    starting: bool = False,
 ) -> Replica:
-    """`newborn` means that this replica has never run before; see RawNode."""
+    """`newborn` means that this replica has never run before; see RawNode. The other options are a split child's."""
     config = environment.config
     has_run = not newborn and log.initial_state()[0].term > FOUNDING_TERM
     raft_config = Config(
@@ -47,7 +54,14 @@ def make_replica(
     if state is not None:
         log.set_snapshot(SnapshotMeta(state.applied_index, state.applied_term, state.conf_state))
     return Replica(
-        group=group, replica_id=log.identity.replica_id, raw=raw, log=log, state=state, environment=environment
+        group=group,
+        replica_id=log.identity.replica_id,
+        raw=raw,
+        log=log,
+        state=state,
+        environment=environment,
+        inherited=inherited,
+        starting=starting,
     )
 
 

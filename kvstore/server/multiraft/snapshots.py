@@ -362,10 +362,8 @@ class Snapshots:
         if self.lifecycle.is_flushed_first((replica, *superseded), offer.start, clear_to):
             raise SnapshotRefused("the receiver must flush the shard's pending changes first")
         self.environment.cluster_version.learn(min(__version__, offer.cluster_version, key=order))
-        replica.node_of.setdefault(offer.from_id, node)
-        replica.end_requests("the replica is being replaced by a snapshot")
-        replica.installing = (offer.start, clear_to)
-        self.lifecycle.drop_state(replica)
+        replica.learn_sender(offer.from_id, node)
+        replica.begin_install(offer.start, clear_to)
         incoming = Incoming(header=header, term=offer.term, replica=replica)
         self.incoming[offer.group] = incoming
         store, merge_apply = self.environment.state_store, self.lifecycle.merge_apply
@@ -433,7 +431,7 @@ class Snapshots:
         replica = incoming.replica
         del self.incoming[offer.group]
         environment = self.environment
-        replica.installing = None
+        replica.end_install()
         self._step(replica, offer.message)
         assert replica.raw.commit == offer.image.applied_index, (replica.raw.commit, offer.image.applied_index)
         replica.adopt(state)

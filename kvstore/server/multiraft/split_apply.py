@@ -26,7 +26,7 @@ from kvstore.server.multiraft.core import LEADER_MESSAGES, HostCore
 from kvstore.server.multiraft.replica_factory import make_lost, make_replica
 from kvstore.server.replica.environment import Environment
 from kvstore.server.replica.membership import FOUNDERS_IDS_MAX
-from kvstore.server.replica.replica import Replica
+from kvstore.server.replica.replica import Inheritance, Replica
 from kvstore.server.replica.splits import PendingChild
 from kvstore.server.state.shard_meta import CHILD_FIRST_TERM, FOUNDING_INDEX, FOUNDING_TERM
 from kvstore.server.transport.protocol import GroupMessage
@@ -88,26 +88,21 @@ class SplitApply:
 
         def durable() -> None:
             (replica,) = created
-            replica.starting = False
+            replica.on_identity_durable()
             if self.core.replicas.get(group) is replica:
                 on_durable(replica)
 
         if write is not None:
             environment.log_store.submit([write], durable)
         log.conf_state = state.conf_state
-        newborn = write is not None and old is None
-        replica = make_replica(self.environment, group, log, state, newborn=newborn)
+        starting = write is not None
+        newborn = starting and old is None
+        inherited = Inheritance(pending.countdown, pending.lease_clock, parent.stamps.fork())
+        replica = make_replica(environment, group, log, state, newborn=newborn, inherited=inherited, starting=starting)
         created.append(replica)
-        replica.starting = write is not None
-        replica.countdown = pending.countdown
-        replica.countdown.serve_reads()
-        replica.opening = pending.countdown.has_backlog or log.known_at(state.applied_index) is not None
-        replica.lease_clock = pending.lease_clock
-        replica.lease_clock.countdown.serve_reads()
-        replica.stamps = parent.stamps.fork()
         if old is not None:
             old.end_requests("the replica is being reinitialized by a split")
-            replica.node_of.update(old.node_of)
+            replica.learn_nodes(old.node_of.items())
             self.core.remove(group)
         self.core.add(replica)
         if newborn and pending.leads:

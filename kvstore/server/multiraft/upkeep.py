@@ -195,7 +195,7 @@ class Upkeep:
             replica.countdown.count_downtime(replica.stamp_now())
         if replica.is_frozen and replica.countdown.has_backlog:  # it can delete nothing unless the merge is given up
             return
-        since_ms = replica.opening_since_ms = replica.opening_since_ms or now_ms
+        since_ms = replica.opening_since(now_ms)
         replica.countdown.refresh()
         queue = replica.countdown.queue
         is_due = any(at is not None and at <= since_ms for at in (queue.earliest(), queue.read_at()))
@@ -204,7 +204,7 @@ class Upkeep:
         if has_overdue and now_ms < since_ms + (BACKLOG_MS_MAX if replica.countdown.has_backlog else OPENING_MS_MAX):
             self._is_due(replica, now_ms + 1, now_ms)
         else:
-            replica.opening = replica.countdown.has_backlog = False
+            replica.end_opening()
         self._mark(replica)
 
     def _load(

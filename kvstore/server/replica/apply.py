@@ -286,7 +286,7 @@ def _pass_over(replica: Replica) -> None:
                 replica.mark_corrupt(error, in_log=True)
                 return
             replica.raw.apply_conf_change(change)
-            replica.node_of.update(context.nodes)
+            replica.learn_nodes(context.nodes)
             replica.raw.store_commit()
         replica.raw.applied_to(entry.index)
     committed.clear()

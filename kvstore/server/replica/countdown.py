@@ -54,15 +54,11 @@ class Countdown:
         self._measured_at: int | None = None  # the last checkpoint; None = one is wanted now
         self.has_backlog = False  # time has passed in which no key could expire, and this replica has not led since
         self.lacks_downtime = False  # the replica was down for an unknown time, which no leader has counted since
-        self.serve_reads()
+        timers.remaining = self._remaining  # reads of the remaining time see the latest count
 
     @property
     def plane(self) -> bytes:
         return self._timers.plane
-
-    def serve_reads(self) -> None:
-        """Make this the count that reads of the remaining time see."""
-        self._timers.remaining = self._remaining
 
     def _now(self) -> int:
         """Rounded up, as a start time must be."""

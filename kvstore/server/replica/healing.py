@@ -25,11 +25,19 @@ class Healing:
 
     def __init__(self, identity: ReplicaIdentity) -> None:
         self.damaged = identity.damaged_at > 0
-        self.healed = False  # the host resets it when it clears the mark on disk
+        self.healed = False  # it votes again, and the host has yet to clear the mark on disk
         self._attempt = 0
         self._asked_term = 0
         self._target = 0
         self._ticks = 0
+
+    def suspend(self, raw: RawNode) -> None:
+        """Stop voting, ahead of a new mark on disk."""
+        raw.bar()
+        self.healed = False  # or the host would erase that mark
+
+    def on_mark_cleared(self) -> None:
+        self.healed = False
 
     def start(self, raw: RawNode) -> None:
         """Start recovery of a running replica, once its voting suspension is durable."""

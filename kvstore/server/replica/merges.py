@@ -11,13 +11,11 @@ Invariant: writes that follow PrepareMerge in a frozen shard's log are not execu
 import logging
 from collections.abc import Callable
 
-from kvstore.base.errors import Code
 from kvstore.operations import Failure
 from kvstore.server.replica import admin_command
 from kvstore.server.replica.proposals import ProposedEntry
 from kvstore.server.replica.replica import Replica
 from kvstore.server.state.command import BarMerge, CommitMerge, PrepareMerge, RollbackMerge
-from kvstore.server.state.merge import MOVED
 from raft import Entry
 
 logger = logging.getLogger(__name__)
@@ -59,20 +57,9 @@ def apply_merge_step(
                     replica.count_anew(state)
                 if len(epochs) > 1 or source.countdown.has_backlog:
                     replica.note_backlog()
-                _retire_source(source, replica)
+                source.on_merged(replica)
     replica.stamps.on_applied(state.stamp, replica.environment.clock.boot_ms(), state.corrected.stamp)
     result = "refused" if outcome is not None else "done"
     logger.info("group %d: %s at index %d: %s", replica.group, type(step).__name__, index, result)
     admin_command.answer(own, state.stamp, index if outcome is None else outcome)
     return True
-
-
-def _retire_source(replica: Replica, target: Replica) -> None:
-    """Redirect the requests of a merged source, which the host has already removed, to the target."""
-    replica.state = None
-    replica.lock_waits.end_all()
-    route = target.route()
-    routes = () if route is None else (route,)
-    replica.proposals.refuse_all(Code.STALE_ROUTE, MOVED.message, routes)
-    replica.reads.refuse_all(Code.STALE_ROUTE, MOVED.message, routes)
-    replica.environment.metrics.merges += 1

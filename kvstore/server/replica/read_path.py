@@ -261,7 +261,7 @@ def _read(replica: Replica, request: ReadRequest, operations: Sequence[ReadOpera
 def _answer_read(replica: Replica, request: ReadRequest, results: list[Result], age_ms: int, *, may_wait: bool) -> None:
     state, count = replica.state, len(results)
     assert state is not None
-    replica.operations_read += count
+    replica.count_reads(count)
     if request.max_staleness_ms == LINEARIZABLE:
         replica.environment.metrics.reads_linearizable += count
         answer = Results(request.frame_id, replica.stamp_now(), results)

@@ -10,7 +10,8 @@ Invariant: a witness's state never changes. Only its Raft core moves on, so `raw
 """
 
 import logging
-from collections.abc import Collection, Sequence
+from collections.abc import Collection, Iterable, Sequence
+from dataclasses import dataclass
 
 from kvstore.base.errors import Code, DamagedRecord
 from kvstore.base.health import Severity
@@ -52,6 +53,7 @@ from kvstore.server.replica.split_hints import SplitHints
 from kvstore.server.resources.pool import BULK, RENEWAL
 from kvstore.server.state.command import AdminCommand, DecodedWrite, PrepareMerge
 from kvstore.server.state.locks import LOCKED
+from kvstore.server.state.merge import MOVED
 from kvstore.server.state.shard import ShardState
 from kvstore.server.state.stamp import StampClock
 from kvstore.storage.errors import FileDamaged
@@ -70,16 +72,43 @@ HELD_TIMEOUTS_MAX = 10
 needs (placement/execution/shard_merge), so a long wait means corruption, and the target is rebuilt from a snapshot."""
 
 
+@dataclass(frozen=True, slots=True)
+class Inheritance:
+    """The counts that a split child continues from its parent's replica on this node."""
+
+    countdown: Countdown
+    lease_clock: LeaseClock
+    stamps: StampClock
+
+
 class Replica:
-    """A replica of one shard on this node. `state` is None until its first snapshot is installed."""
+    """A replica of one shard on this node. Other modules read its public fields, but only its methods change them.
+
+    `state` is None before the first snapshot, while one is installed, and once the replica has left the host.
+    `countdown` and `lease_clock` count the timers of that state, and mean nothing without it.
+
+    These fields say what it may do. They are not phases, since several can hold at once: a removed replica may be
+    installing, for example, or have failed.
+
+        field       begins with                    ends with             meanwhile
+        failed      `on_event`                     never                 it serves nothing; only a witness runs Raft
+        starting    a split that creates it        `on_identity_durable` Raft takes messages, but sends none
+        installing  `begin_install`                `end_install`         Raft is paused
+        opening     a time in which no key expired `end_opening`         linearizable reads and most writes wait
+        removed     `on_removed`                   never                 it votes until the host destroys it
+
+    Invariant: `failed` is empty exactly while `condition` is one of RUNNING.
+    Invariant: `state` is None while `installing`.
+    Invariant: `node_of` never loses a replica id, and a message's sender never overrides what it has.
+    """
 
     # With over 30 attributes, CPython would give each replica a hash table of its own. Only tests use `__dict__`.
     __slots__ = (
-        "__dict__", "_deposed_at_ms", "_freezing", "_leader_term", "_led", "_probes", "_route_touched", "_routed",
-        "apply_queue", "bulk_reads", "condition", "countdown", "environment", "failed", "group", "healing",
-        "installing", "large_results", "leaders_seen", "lease_clock", "lock_waits", "log", "losses", "maintainer",
-        "node_of", "opening", "opening_since_ms", "operations_read", "peers_gone", "proposals", "raw", "reads",
-        "removed", "removed_at_ms", "replays_until", "replica_id", "splits", "stamps", "starting", "state",
+        "__dict__", "_deposed_at_ms", "_freezing", "_leader_term", "_led", "_opening_since_ms", "_probes",
+        "_route_touched", "_routed", "apply_queue", "bulk_reads", "condition", "countdown", "environment", "failed",
+        "group", "healing", "installing", "large_results", "leaders_seen", "lease_clock", "lock_waits", "log", "losses",
+        "maintainer", "node_of", "opening", "operations_read", "peers_gone", "proposals", "raw", "reads", "removed",
+        "removed_at_ms", "replays_until", "replica_id", "splits", "stamps", "starting", "state",
     )  # fmt: skip
 
     countdown: Countdown  # exists once there is a state
@@ -94,6 +123,8 @@ class Replica:
         log: GroupLog,
         state: ShardState | None,
         environment: Environment,
+        inherited: Inheritance | None = None,
+        starting: bool = False,
     ) -> None:
         self.group = group
         self.replica_id = replica_id
@@ -114,16 +145,17 @@ class Replica:
         self.apply_queue = ApplyQueue(group, environment)
         self.healing = Healing(log.identity)
         self.losses = Losses(group, raw, log, environment)
-        self.stamps = StampClock(0 if state is None else state.stamp, environment.clock.boot_ms())
+        stamp = 0 if state is None else state.stamp
+        self.stamps = StampClock(stamp, environment.clock.boot_ms()) if inherited is None else inherited.stamps
         self.replays_until = log.last_index()  # later entries have arrived since this replica began to run
         self.node_of: dict[int, str] = {}  # replica id -> node id, from the descriptor and from message senders
         self.condition = Condition.SOUND  # only `on_event` changes it
-        self.failed = ""  # why the replica stopped; "" exactly while its condition is one of RUNNING
+        self.failed = ""  # why the replica stopped
         self.removed = False  # no longer a member; the host will destroy it
         self.removed_at_ms = 0  # boot clock
         self.peers_gone = False  # a peer reported that it destroyed its replica of this group
-        self.installing: tuple[bytes, bytes] | None = None  # range of an incoming snapshot; Raft is paused meanwhile
-        self.starting = False  # a split child whose identity is not durable yet: it receives but does not send
+        self.installing: tuple[bytes, bytes] | None = None  # the range that an incoming snapshot replaces
+        self.starting = starting  # a split child whose identity is not durable yet
         self.leaders_seen = 0
         self._leader_term = 0  # of the last one
         self.operations_read = 0  # running total, from which placement derives the read load
@@ -132,14 +164,17 @@ class Replica:
         self._route_touched = True  # the role changed or the replica stopped since that call
         self._deposed_at_ms = -1  # when leadership was lost with proposals pending; -1 = none, or already handled
         self.opening = False  # keys may have fallen due without a leader, so requests wait; see `Upkeep._open`
-        self.opening_since_ms = 0  # when it began to lead; 0 = not yet
+        self._opening_since_ms = 0  # when it began to lead; 0 = not yet
         if state is not None:
             known_at = log.known_at(state.applied_index)  # not for leases: their holders could not renew meanwhile
-            self.countdown = Countdown(state.timers, environment.clock, environment.timer_pool, known_at)
-            if known_at is None and (state.timers.elapsed or state.applied_index < self.replays_until):
-                self.countdown.lacks_downtime = self.countdown.has_backlog = True
+            if inherited is not None:
+                self.countdown, self.lease_clock = inherited.countdown, inherited.lease_clock
+            else:
+                self.countdown = Countdown(state.timers, environment.clock, environment.timer_pool, known_at)
+                self.lease_clock = LeaseClock(state, environment)
+                if known_at is None and (state.timers.elapsed or state.applied_index < self.replays_until):
+                    self.countdown.lacks_downtime = self.countdown.has_backlog = True
             self.opening = known_at is not None or self.countdown.has_backlog
-            self.lease_clock = LeaseClock(state, environment)
             self.learn_membership()
             self.note_locks()
 
@@ -527,29 +562,13 @@ class Replica:
         else:
             metrics.proposals_dropped += proposals.shed - shed
 
+    def count_reads(self, operations: int) -> None:
+        self.operations_read += operations
+
     def note_locks(self) -> None:
         """Notify the resolver if the state has locks or commit records."""
         if self.state is not None and self.state.locks.size:
             self.environment.work.unresolved[self.group] = None
-
-    def learn_membership(self) -> None:
-        state = self.state
-        assert state is not None
-        for place in state.descriptor.replicas:
-            self.node_of[place.replica_id] = place.node
-        if was_removed(self.replica_id, state.descriptor, state.applied_index):
-            self.on_removed()
-
-    def on_removed(self) -> None:
-        """Record this replica's permanent removal. The host destroys it after a grace period."""
-        if not self.removed:
-            self.removed = True
-            self.removed_at_ms = self.environment.clock.boot_ms()
-
-    def knows_removed(self, replica_id: int) -> bool:
-        """Whether the applied configuration shows that `replica_id` was removed."""
-        state = self.state
-        return state is not None and was_removed(replica_id, state.descriptor, state.applied_index)
 
     def on_role_change(self) -> None:
         raw = self.raw
@@ -567,7 +586,7 @@ class Replica:
             raw.term,
             self.leader_node or "unknown",
         )
-        self.opening_since_ms = 0
+        self._opening_since_ms = 0
         if raw.role == Role.PRE_CANDIDATE and self.state is not None:  # the leader is lost; a transfer skips this role
             self.log.note_known(self.environment.clock.boot_ms() + 1)  # the last writes may be applied much later
             self.opening |= bool(self.state.timers.elapsed) or self.state.applied_index < self.log.last_index()
@@ -585,6 +604,55 @@ class Replica:
                 self._deposed_at_ms = self.environment.clock.boot_ms()
         self.reads.retry_lost(raw, self.environment.clock.boot_ms())
 
+    # -- membership ---------------------------------------------------------------------------------------------------
+
+    def learn_membership(self) -> None:
+        state = self.state
+        assert state is not None
+        for place in state.descriptor.replicas:
+            self.node_of[place.replica_id] = place.node
+        if was_removed(self.replica_id, state.descriptor, state.applied_index):
+            self.on_removed()
+
+    def learn_nodes(self, nodes: Iterable[tuple[int, str]]) -> None:
+        """Take (replica id, node id) pairs from a membership change, or from the replica that this one replaces."""
+        self.node_of.update(nodes)
+
+    def learn_sender(self, replica_id: int, node: str) -> None:
+        """Make it possible to answer a replica that the descriptor does not list yet."""
+        self.node_of.setdefault(replica_id, node)
+
+    def on_identity_durable(self) -> None:
+        """Let a split child send messages: a crash can no longer make it forget them."""
+        self.starting = False
+
+    def on_removed(self) -> None:
+        """Record this replica's permanent removal. The host destroys it after a grace period."""
+        if not self.removed:
+            self.removed = True
+            self.removed_at_ms = self.environment.clock.boot_ms()
+
+    def on_peer_gone(self) -> None:
+        """A peer has destroyed its replica, so this one may have missed its own removal (placement/replica_gc)."""
+        self.peers_gone = True
+
+    def knows_removed(self, replica_id: int) -> bool:
+        """Whether the applied configuration shows that `replica_id` was removed."""
+        state = self.state
+        return state is not None and was_removed(replica_id, state.descriptor, state.applied_index)
+
+    # -- gaining and losing a state -----------------------------------------------------------------------------------
+
+    def begin_install(self, start: bytes, end: bytes) -> None:
+        """Pause Raft and give up the state, for a snapshot that replaces the range."""
+        self.end_requests("the replica is being replaced by a snapshot")
+        self.installing = (start, end)
+        self.drop_state()
+
+    def end_install(self) -> None:
+        """Resume Raft. Once that has accepted the snapshot, `adopt` its state."""
+        self.installing = None
+
     def adopt(self, state: ShardState) -> None:
         """Switch to the state of an installed snapshot."""
         self.proposals.skip_to(state.applied_index)
@@ -596,6 +664,30 @@ class Replica:
         self.note_locks()
         self.stamps.on_applied(state.stamp, self.environment.clock.boot_ms(), state.corrected.stamp)
         self.learn_membership()
+
+    def drop_state(self) -> None:
+        """Free the state incrementally. Freeing up to 200,000 stored results at once would stall the event loop."""
+        state, self.state = self.state, None
+        if state is not None:
+            for part in (state, self.countdown.queue, self.lease_clock.countdown.queue):
+                self.environment.state_store.free(part.dismantle())
+
+    def on_merged(self, target: Replica) -> None:
+        """The local target has absorbed this merge source's state. Redirect the waiting requests to it."""
+        self.state = None
+        self.lock_waits.end_all()
+        route = target.route()
+        routes = () if route is None else (route,)
+        self.proposals.refuse_all(Code.STALE_ROUTE, MOVED.message, routes)
+        self.reads.refuse_all(Code.STALE_ROUTE, MOVED.message, routes)
+        self.environment.metrics.merges += 1
+
+    def on_superseded(self) -> None:
+        """A snapshot of the merged shard replaces this merge source, so the outcome of its writes is unknown."""
+        self.end_requests("its shard has been merged into another one")
+        self.state = None
+
+    # -- timers -------------------------------------------------------------------------------------------------------
 
     def count_anew(self, state: ShardState) -> None:
         """Forget what this replica has counted, and continue the timers from the ages that the state records."""
@@ -610,8 +702,17 @@ class Replica:
         """Keys may have fallen due that no leader could delete. Requests wait for that; see `Upkeep._open`."""
         self.countdown.has_backlog = True
         if self.is_leader:
-            self.opening, self.opening_since_ms = True, 0
+            self.opening, self._opening_since_ms = True, 0
             self.environment.work.upkeep_wanted[self.group] = None
+
+    def opening_since(self, now_ms: int) -> int:
+        """The time up to which due keys are deleted before requests pass. A leader's first call fixes it."""
+        self._opening_since_ms = self._opening_since_ms or now_ms
+        return self._opening_since_ms
+
+    def end_opening(self) -> None:
+        """Let requests through. The backlog is gone, or they have waited long enough for it."""
+        self.opening = self.countdown.has_backlog = False
 
     # -- stopping ---------------------------------------------------------------------------------------------------
 

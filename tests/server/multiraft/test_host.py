@@ -9,6 +9,7 @@ import pytest
 from jepsen.memory.stores import MemoryStateStore
 from kvstore.base.errors import Code
 from kvstore.operations import Found, Put
+from kvstore.server.multiraft import driver as driver_module
 from kvstore.server.multiraft import flush as flush_module
 from kvstore.server.placement.execution.replica_change import ReplicaChange
 from kvstore.server.replica import environment as environment_module
@@ -290,7 +291,7 @@ def _voters(node: SimNode) -> tuple[int, ...]:
 
 
 @simulated
-async def test_removed_replica_is_destroyed_and_never_rises_again() -> None:
+async def test_removed_replica_is_destroyed_and_never_rises_again(monkeypatch: pytest.MonkeyPatch) -> None:
     async with World() as world:
         leader = await world.leader()
         assert isinstance(await leader.put(b"k", b"v"), Results)
@@ -300,7 +301,7 @@ async def test_removed_replica_is_destroyed_and_never_rises_again() -> None:
         await world.until(lambda: gone.replica.removed)
         await asyncio.sleep(2.0)  # its vote may still be needed if a member crashes now
         assert SHARD in gone.host.core.replicas
-        gone.replica.removed_at_ms = -(10**9)  # backdate the removal (flushes are an hour apart here)
+        monkeypatch.setattr(driver_module, "removal_linger_ms", lambda config: 0)  # flushes are an hour apart here
         await world.until(lambda: SHARD not in gone.host.core.replicas)
         assert gone.host.core.tombstones == {SHARD: replica_id}
         await asyncio.sleep(0.1)
@@ -346,7 +347,7 @@ async def test_a_range_with_many_unflushed_keys_is_flushed_before_it_is_forgotte
         monkeypatch.setattr(gone.host.lifecycle, "destroy", watched)
         await _remove(world, gone.name)
         await world.until(lambda: gone.replica.removed)
-        gone.replica.removed_at_ms = -(10**9)
+        monkeypatch.setattr(driver_module, "removal_linger_ms", lambda config: 0)
         await world.until(lambda: SHARD not in gone.host.core.replicas)
         assert forgotten == [5 if disk_full else 0]
 

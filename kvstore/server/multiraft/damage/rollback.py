@@ -97,8 +97,7 @@ class RollbackGuard:
         running = [self._replicas[group] for group in groups if group in self._replicas]
         suspended = [replica for replica in running if not replica.raw.barred]
         for replica in suspended:
-            replica.raw.bar()
-            replica.healing.healed = False  # would erase the new mark
+            replica.healing.suspend(replica.raw)
             self._mark(replica)
 
         def durable() -> None:

@@ -217,7 +217,7 @@ class GetQueue:
         for shard, count in round_.counts.items():
             if shard is not None and (shard in readable or shard in partly):
                 replica = shard.replica
-                replica.operations_read += count
+                replica.count_reads(count)
                 self._environment.metrics.keyspace_cost[shard.descriptor.keyspace] += count
                 if replica.splits.key_sample.is_due(count):
                     replica.splits.key_sample.take([_gets_of(shard, round_.frames)])

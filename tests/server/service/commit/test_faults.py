@@ -175,7 +175,7 @@ def test_commits_need_no_meta_leader():
     async def scenario(world):
         for _, replica in world.cluster.replicas():
             if replica.group == META_SHARD:
-                replica.failed = "stopped by the test"
+                replica.stop("stopped by the test")
         await asyncio.sleep(3)
         request = Request(world)
         await request.check(await request.send())
