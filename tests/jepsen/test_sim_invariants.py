@@ -154,7 +154,7 @@ def test_a_revision_that_differs_is_reported() -> None:
     async def differ(cluster: SimCluster, invariants: InvariantChecker) -> None:
         replica = next(one for name, one in cluster.replicas() if name == "n2" and one.group == DEFAULT_SHARD)
         assert replica.state is not None
-        replica.state._executor.revision += 1
+        replica.state._executor.take_revision()
         await write(cluster)
         with pytest.raises(Broken, match="state: shard 2"):
             invariants.check()

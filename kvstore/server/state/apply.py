@@ -12,10 +12,13 @@ Invariant: all writes are within the shard's range at that index, so replay cann
 """
 
 import re
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from contextlib import contextmanager
 from itertools import repeat
 from operator import attrgetter, itemgetter
 from typing import Final, cast
+
+from msgspec.structs import replace
 
 from kvstore.base.errors import Code
 from kvstore.base.limits import KEY_BYTES_MAX, KEYSPACE_PREFIX_BYTES, LONG_KEY_BYTES_MAX
@@ -51,18 +54,17 @@ from kvstore.operations.clipping import fits
 from kvstore.operations.etcd import NestedTxn
 from kvstore.operations.snapshots import ChangePin, Lifetime, ReadPin, ReadRevision
 from kvstore.operations.traits import Access
-from kvstore.operations.two_phase import Prepare
+from kvstore.operations.two_phase import Attempt, Prepare
 from kvstore.server.state import change_limits
 from kvstore.server.state.change_limits import REPLACED_BYTES_MAX
 from kvstore.server.state.change_log import PREVIOUS_BYTES_MAX, ChangeLog, EtcdChangeLog, lease_note, ttl_note
 from kvstore.server.state.data import ShardData
-from kvstore.server.state.deletion import Deletion
-from kvstore.server.state.history import Settings
+from kvstore.server.state.deletion import LOCK_ID, Deletion
 from kvstore.server.state.lease_records import Lease
 from kvstore.server.state.leases import Leases
-from kvstore.server.state.locks import Locks
-from kvstore.server.state.maintenance import NEVER_CORRECTED, RULES_0_4, RULES_0_7
-from kvstore.server.state.shard_meta import StateLimits
+from kvstore.server.state.locks import Locks, Part
+from kvstore.server.state.maintenance import NEVER_CORRECTED, RULES_0_4, RULES_0_7, Activate, Configure, CorrectTime
+from kvstore.server.state.shard_meta import ShardMeta
 from kvstore.server.state.timers import Timers
 from kvstore.storage.planes import KEY_LEASES, TIMERS
 from kvstore.storage.protocol import ABSENT, BlindPut, Held, Known, Record, new_to_table, value_bytes
@@ -82,14 +84,26 @@ _INTEGER: Final = re.compile(rb"-?[0-9]{1,19}")
 
 
 class Executor:
-    """Executes operations on the store under the rules of one descriptor. Knows nothing of sessions."""
+    """Executes operations on the store under the rules of one descriptor. Knows nothing of sessions.
+
+    Other modules read its fields, but only its methods assign them.
+
+    - An entry runs from `begin_entry` to `end_entry` or `roll_back`. `_undo` has its writes and `_before` the fields
+      to restore; `timers`, `leases` and `locks` undo their own. The range never changes within an entry.
+    - Changes are made at `revision + 1`, which is then taken, and go to `log` while one is open. Only `provisionally`
+      sets the revision aside.
+    - `budget` starts at `limits.result_bytes_max` for each entry or frame of etcd reads, and may end below zero.
+    - `prefix`, `start`, `end`, `user_bounds` and `version` follow from `descriptor`, `is_passive` from `site_epoch`.
+    - `rules` never fall, and any above 0 imply `settings`. An etcd keyspace remains one.
+    - There is a `deletion` exactly while LOCK_ID holds locks.
+    """
 
     many_keys = 8
     """From this many keys on, an operation changes them together. No result depends on it."""
 
     __slots__ = (
-        "_fresh_bytes_before",
-        "_revision_before",
+        "_before",
+        "_uncounted",
         "_undo",
         "budget",
         "changes",
@@ -113,36 +127,36 @@ class Executor:
         "start",
         "store",
         "timers",
-        "uncounted",
         "user_bounds",
         "version",
     )
 
-    def __init__(
-        self, store: ShardData, descriptor: ShardDescriptor, limits: StateLimits, revision: int, timers: Timers
-    ) -> None:
+    def __init__(self, store: ShardData, meta: ShardMeta) -> None:
         self.store = store
-        self.timers = timers
-        self.locks = Locks()
-        self.leases = Leases(store, self, None)
+        self.limits: Final = meta.limits
+        self.settings = meta.settings
+        self.rules = meta.rules  # see maintenance.RULES_0_4
+        self.corrected = meta.corrected or NEVER_CORRECTED
+        self.deletion = meta.deletion  # the large delete in progress
+        self.revision = meta.revision
+        self._uncounted = meta.revision  # revision minus `writes`
+        self.fresh_bytes = 0  # approximate size of records not yet handed to a flush
+        self.follow(meta.descriptor)
+        self.enter_epoch(meta.site_epoch)
+        self.timers: Final = Timers(store, TIMERS, meta.timers)
+        self.timers.stamp = meta.timers_stamp if meta.rules >= RULES_0_7 else meta.stamp
+        self.leases: Final = Leases(store, self, meta.leases)
+        self.locks: Final = Locks()
+        self.locks.absorb(meta.locks)
+        self.locks.last_part = meta.last_part
         self.stamp = 0  # of the current entry
-        self.expired = 0  # keys that expired in the last entry
-        self.limits = limits
-        self.revision = revision
-        self.uncounted = revision  # revision minus the writes executed here; for statistics only
-        self._revision_before = revision  # at the start of the entry
-        self._undo: list[tuple[bytes, Held]] = []  # this entry's changes, in order
-        self.fresh_bytes = self._fresh_bytes_before = 0  # approximate size of records not yet handed to a flush
-        self.budget = limits.result_bytes_max  # value bytes left for this entry's results
-        self.changes = 0  # keys written or deleted by the last entry
+        self.budget = meta.limits.result_bytes_max  # value bytes left for this entry's results
         self.log: ChangeLog | None = None  # None if nothing needs the changes, so that puts need not read
-        self.settings: Settings | None = None
-        self.corrected = NEVER_CORRECTED
-        self.rules = 0  # see maintenance.RULES_0_4
-        self.deletion: Deletion | None = None  # the large delete in progress
-        self.site_epoch = 0  # see mirror.py
-        self.is_passive = False  # follows from the epoch; apply asks for every write
-        self.follow(descriptor)
+        self._undo: list[tuple[bytes, Held]] = []  # this entry's changes, in order
+        self.changes = 0  # keys written or deleted by the last entry
+        self.expired = 0  # keys that expired in the last entry
+
+    # -- the shard
 
     @property
     def key_bytes_max(self) -> int:
@@ -159,14 +173,52 @@ class Executor:
         self.descriptor = descriptor
         self.version = descriptor.version
 
-    def raise_revision(self, revision: int) -> None:
-        """Skip ahead for a restore or merge. The skipped revisions are not writes."""
-        if revision > self.revision:
-            self.uncounted += revision - self.revision
-            self.revision = revision
+    def use(self, store: ShardData) -> None:
+        """Access the same data through another view of the store."""
+        self.store = store
+        self.timers.use(store)
+        self.leases.use(store)
+
+    def configure(self, step: Configure) -> None:
+        """Raise the rules, and adopt the settings unless the shard has newer ones."""
+        if isinstance(step, Activate):
+            self.rules = max(self.rules, step.rules)
+        if self.settings is None or step.settings.version >= self.settings.version:
+            etcd = self.settings is not None and self.settings.etcd
+            self.settings = replace(step.settings, etcd=True, long_keys=True) if etcd else step.settings
+
+    def correct_time(self, step: CorrectTime) -> None:
+        """Adopt the corrections unless the shard has them."""
+        if step.corrections.last.stamp > self.corrected.corrections.last.stamp:
+            self.corrected = step
 
     def enter_epoch(self, epoch: int) -> None:
+        """See mirror.py."""
         self.site_epoch, self.is_passive = epoch, is_passive(epoch)
+
+    def absorb(self, source: Executor) -> None:
+        """Take over a merged shard's timers, leases and locks, and whatever it has that is newer, but not its range."""
+        self.settings = max(filter(None, (self.settings, source.settings)), default=None)
+        self.rules = max(self.rules, source.rules)
+        self.corrected = max(self.corrected, source.corrected, key=attrgetter("order"))
+        self.enter_epoch(max(self.site_epoch, source.site_epoch))
+        self.raise_revision(source.revision)
+        self.timers.absorb(source.timers)
+        self.leases.absorb(source.leases)
+        self.locks.absorb(source.locks.meta)
+        self.fresh_bytes += source.fresh_bytes
+
+    def share_fresh_bytes(self, child: Executor, part: float) -> None:
+        """Pass this part of them to a split's new shard."""
+        child.fresh_bytes = int(self.fresh_bytes * part)
+        self.fresh_bytes -= child.fresh_bytes
+
+    def take_fresh_bytes(self) -> int:
+        """Hand them to a flush."""
+        taken, self.fresh_bytes = self.fresh_bytes, 0
+        return taken
+
+    # -- the entry
 
     def begin_entry(self, stamp: int) -> None:
         assert not self._undo
@@ -176,8 +228,10 @@ class Executor:
             self.timers.begin_entry()
         if self.leases.had_keys or self.leases.timers.serial:
             self.leases.begin_entry()
-        self._revision_before = self.revision
-        self._fresh_bytes_before = self.fresh_bytes
+        self._before = (
+            self.revision, self.fresh_bytes, self.settings, self.rules, self.corrected, self.deletion,
+            self.timers.stamp, self.site_epoch,
+        )  # fmt: skip
         self.budget = self.limits.result_bytes_max
 
     def end_entry(self) -> None:
@@ -193,12 +247,94 @@ class Executor:
         self.timers.roll_back()
         self.leases.roll_back()
         self.locks.roll_back()
-        self.revision = self._revision_before
-        self.fresh_bytes = self._fresh_bytes_before
+        (
+            self.revision, self.fresh_bytes, self.settings, self.rules, self.corrected, self.deletion,
+            self.timers.stamp, epoch,
+        ) = self._before  # fmt: skip
+        self.enter_epoch(epoch)
+        self.log = None
 
     def entry_is_full(self) -> bool:
         """Whether the entry has replaced so much data that further changes must wait for another."""
         return self.log is not None and self.log.previous_bytes > self.log.full_bytes
+
+    def spend(self, cost: int) -> None:
+        """Deduct results or work from the budget. A negative cost is a refund."""
+        self.budget -= cost
+
+    def exhaust_budget(self) -> None:
+        """A refused operation has read enough for the whole entry."""
+        self.budget = 0
+
+    def begin_reads(self) -> None:
+        """Give reads between two entries a whole budget. Apply is not affected, since every entry gets its own."""
+        self.budget = self.limits.result_bytes_max
+
+    # -- revisions and their log
+
+    @property
+    def writes(self) -> int:
+        """The writes executed since loading. For statistics only, so `roll_back` need not keep it exact."""
+        return self.revision - self._uncounted
+
+    def take_revision(self) -> int:
+        """Take the revision at which keys have just been changed, each once and in ascending order, and return it."""
+        self.revision += 1
+        return self.revision
+
+    def end_batch(self, *, leased: bool) -> int:
+        """`take_revision` after any writes, of which the log keeps the net effect. `leased`: a key may have a lease."""
+        self.revision = revision = self.revision + 1
+        if self.log is not None:
+            self.log.combine(revision, leased=leased)
+        return revision
+
+    def raise_revision(self, revision: int, *, writes: int = 0) -> None:
+        """Skip ahead for a restore or merge. It counts as `writes`, however many revisions it skips."""
+        skipped = max(0, revision - self.revision)
+        self.revision += skipped
+        self._uncounted += skipped - writes
+
+    def open_log(self, log: ChangeLog) -> None:
+        """Record changes in it until `close_log` or `roll_back`."""
+        self.log = log
+
+    def close_log(self) -> ChangeLog | None:
+        log, self.log = self.log, None
+        return log
+
+    def end_history(self) -> None:
+        """Keep no history up to and including the changes in the open log. This ends the pins too."""
+        if self.log is not None:
+            self.log.complete = False
+
+    # -- a large delete (large_delete.py)
+
+    def begin_deletion(self, deletion: Deletion, locks: list[Access]) -> None:
+        self.deletion = deletion
+        self.locks.update(LOCK_ID, [Part(Attempt(LOCK_ID, None, 0, 0), b"", b"", locks, [], [])], None)
+
+    def update_deletion(self, deletion: Deletion) -> None:
+        assert self.deletion is not None
+        self.deletion = deletion
+
+    def end_deletion(self) -> int:
+        """Unlock, and take the delete's final revision."""
+        self.deletion = None
+        self.locks.update(LOCK_ID, (), None)
+        return self.take_revision()
+
+    @contextmanager
+    def provisionally(self, log: ChangeLog) -> Iterator[None]:
+        """Make changes at the revision after `log.after`, in that log. The shard's revision and log then return."""
+        before = self.revision, self.log
+        self.revision, self.log = log.after, log
+        try:
+            yield
+        finally:
+            self.revision, self.log = before
+
+    # -- operations
 
     def oversize(self, writes: Sequence[Put | Delete | Cas], known: Known) -> Failure | None:
         """Why history could not hold these writes as one revision. Adds the records that it reads to `known`."""
@@ -215,7 +351,7 @@ class Executor:
         """`oversize` for full keys, however few."""
         assert self.settings is not None
         if refused := change_limits.oversize(self.store, keys, values, known, etcd=self.settings.etcd):
-            self.budget = 0  # the entry has read enough
+            self.exhaust_budget()
         return refused
 
     def full_keys(self, user_keys: Iterable[bytes]) -> list[bytes]:
@@ -274,10 +410,8 @@ class Executor:
         """Execute the operation or return a Failure. Requires `covers`."""
         match operation:
             case Put():
-                self.revision += 1
                 ttl_ms = operation.ttl_ms if isinstance(operation, TimedPut) else 0
-                self.write(self.prefix + operation.key, operation.value, self.revision, ttl_ms)
-                return self.revision
+                return self.write(self.prefix + operation.key, operation.value, ttl_ms=ttl_ms)
             case Delete():
                 return self._delete(operation)
             case Cas():
@@ -297,8 +431,15 @@ class Executor:
             record = known[key] = self.store.get(key)
         return record
 
-    def write(self, key: bytes, value: bytes, revision: int, ttl_ms: int = 0, old: Record | None = ABSENT) -> None:
-        """Write a full key, which must be in the shard. `old` is its record, if the caller has read it."""
+    def write(
+        self, key: bytes, value: bytes, revision: int | None = None, ttl_ms: int = 0, old: Record | None = ABSENT
+    ) -> int:
+        """Write a full key of the shard, and return the revision. `old` is its record, if the caller has read it.
+
+        It takes the next revision, unless the caller passes that for several writes and then calls `end_batch`.
+        """
+        if revision is None:
+            self.revision = revision = self.revision + 1
         if ttl_ms or self.timers.elapsed or self.leases.has_keys:
             self._time(key, ttl_ms, may_be_leased=self._record_lifetime(key, revision))
         store, log = self.store, self.log
@@ -310,6 +451,7 @@ class Executor:
         self._undo.append((key, held))
         if held is ABSENT:
             self.fresh_bytes += len(key) + len(value)
+        return revision
 
     def put_each(self, puts: Sequence[Put]) -> range | None:
         """Write each key at the next revision, and return these. None, without any effect, if it takes `write`."""
@@ -337,10 +479,7 @@ class Executor:
         if not (is_many and self._write_many(keys, values, revisions, known, REPLACED_BYTES_MAX)):
             for key, value in zip(keys, values, strict=True):
                 self.write(key, value, revision, 0, known.pop(key, ABSENT))
-        self.revision = revision
-        if self.log is not None:
-            self.log.combine(revision, leased=False)
-        return revision
+        return self.end_batch(leased=False)
 
     def _write_many(
         self, keys: list[bytes], values: list[bytes], revisions: Sequence[int], known: Known, room: int
@@ -490,8 +629,7 @@ class Executor:
             self.remove(key, old)
             if (bytes_left := bytes_left - len(old.value)) < 0:
                 break
-        self.revision += 1
-        return self.revision
+        return self.take_revision()
 
     def is_locked(self, key: bytes) -> bool:
         """Whether any lock prevents a write of this full key."""
@@ -552,8 +690,7 @@ class Executor:
         if (old := self.store.get(key)) is None:
             return 0
         self.remove(key, old)
-        self.revision += 1
-        return self.revision
+        return self.take_revision()
 
     def _cas(self, operation: Cas) -> Result:
         if self.budget <= 0:
@@ -571,8 +708,7 @@ class Executor:
         if old is None:
             return 0
         self.remove(key, old)
-        self.revision += 1
-        return self.revision
+        return self.take_revision()
 
     def _batch(self, operation: Batch) -> Result:
         if self.budget <= 0:
@@ -607,11 +743,7 @@ class Executor:
                 continue
             changed = True
             results.append(revision)
-        if changed:
-            self.revision = revision
-            if self.log is not None:
-                self.log.combine(revision, leased=False)
-        return BatchDone(revision if changed else 0, results)
+        return BatchDone(self.end_batch(leased=False) if changed else 0, results)
 
     def _batch_reads(self, operation: Batch, known: Known) -> list[Found | None] | Mismatch | Failure:
         """Return the Get results by batch position, or the reason to reject the batch: the first failed condition, or

@@ -117,12 +117,7 @@ def apply_intents(executor: Executor, intents: Sequence[Intent], known: Known) -
         elif (old := known.pop(key) if key in known else executor.store.get(key)) is not None:
             executor.remove(key, old)
             changed = True
-    if not changed:
-        return 0
-    executor.revision = revision
-    if executor.log is not None:
-        executor.log.combine(revision, leased=executor.leases.has_keys)
-    return revision
+    return executor.end_batch(leased=executor.leases.has_keys) if changed else 0
 
 
 def satisfies(actual: bytes | int, condition: Compare) -> bool:
@@ -207,7 +202,7 @@ class Evaluation:
         """Deduct results from the entry's budget, or return why they do not fit."""
         if result_bytes > max(0, self._budget):
             return RESULTS_TOO_LARGE if result_bytes > self._executor.limits.result_bytes_max else ANSWERS_TOO_LARGE
-        self._executor.budget -= result_bytes
+        self._executor.spend(result_bytes)
         return None
 
     def _holds(self, condition: Condition) -> bool:
@@ -286,7 +281,7 @@ class Evaluation:
     def _range(self, start: bytes, end: bytes, limit: int, *, reverse: bool = False) -> Iterator[tuple[bytes, Found]]:
         """The first records of a range, as the branch's earlier writes left it."""
         own = [(key, record) for key, record in self._written.items() if record and contains(start, end, key)]
-        self._executor.budget -= _ITEM_BYTES * len(self._written) // _VISIT_DISCOUNT
+        self._executor.spend(_ITEM_BYTES * len(self._written) // _VISIT_DISCOUNT)
         self._visit(0, len(own))
         stored = self._stored(start, end, min(limit, _FIRST_STEP_KEYS), reverse=reverse)
         return islice(merge(stored, sorted(own, reverse=reverse), reverse=reverse), limit)
@@ -308,7 +303,7 @@ class Evaluation:
                 low, high = (low, pairs[-1][0]) if reverse else (pairs[-1][0] + b"\0", high)
 
     def _visit(self, size: int, keys: int = 1) -> None:
-        self._executor.budget -= visit_cost(size, keys)
+        self._executor.spend(visit_cost(size, keys))
         self._left = self._left[0] - keys, self._left[1] - size
         if self._left[0] < 0 or self._left[1] < 0:
             raise Rejected(READS_TOO_MUCH)

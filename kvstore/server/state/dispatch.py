@@ -98,7 +98,7 @@ def _would_end_pins(executor: Executor, operation: Mutation) -> Failure | None:
     keys_max = operation.limit if isinstance(operation, DeleteRange) else TXN_VISITED_KEYS_MAX
     if not is_large(executor.store, ranges, keys_max):
         return None
-    executor.budget -= LARGE_BYTES[1]  # for what was read
+    executor.spend(LARGE_BYTES[1])  # for what was read
     return PINS_FULL
 
 

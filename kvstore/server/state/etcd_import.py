@@ -68,7 +68,7 @@ def _begin(executor: Executor, operation: Import) -> Restored | Failure:
     if executor.revision > operation.revision:
         return _refused(f"The keyspace's revision, {executor.revision}, is above the source's, {operation.revision}.")
     executor.raise_revision(operation.revision)
-    _discard_history(executor)
+    executor.end_history()  # imported records are not events, so every earlier revision counts as compacted
     _save(executor, ImportProgress(operation.step.source, operation.revision))
     return Restored(operation.revision, b"")
 
@@ -94,15 +94,9 @@ def _copy(executor: Executor, operation: Import, progress: ImportProgress) -> Re
     for key, item, lease in compress(zip(full_keys, items, attached, strict=True), attached):
         leases.attach(key, lease, item.mod_revision)
     progress.last_key = max([progress.last_key, *keys[-1:]])
-    _discard_history(executor)
+    executor.end_history()
     _save(executor, progress)
     return Restored(progress.revision, progress.last_key)
-
-
-def _discard_history(executor: Executor) -> None:
-    """Imported records are not events, so every earlier revision counts as compacted."""
-    if executor.log is not None:
-        executor.log.complete = False
 
 
 def _load(executor: Executor) -> ImportProgress | None:

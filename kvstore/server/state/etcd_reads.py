@@ -63,7 +63,7 @@ class EtcdReader:
         self._history = history
         self._progress = progress
         self._past: HistoryReader | None = None
-        executor.budget = executor.limits.result_bytes_max  # every entry resets it, so apply is not affected
+        executor.begin_reads()
 
     def read(self, read: EtcdRead) -> Result:
         executor, history = self._executor, self._history
@@ -109,14 +109,14 @@ class EtcdReader:
                 return Ranged(current, [], 0, False, start)
         ranged = self._part(read, overlay)
         if ranged.cursor is not None:
-            executor.budget -= _PAGE_COST
+            executor.spend(_PAGE_COST)
         return ranged
 
     def _one_key(self, read: Range, record: Found | None, current: int) -> Ranged:
         if record is None:
             return Ranged(current, [], 0)
         executor = self._executor
-        executor.budget -= KEYSPACE_PREFIX_BYTES + len(read.start) + len(record.value)
+        executor.spend(KEYSPACE_PREFIX_BYTES + len(read.start) + len(record.value))
         lease = executor.lease_of(read.start) if executor.leases.has_keys else 0
         items = [KeyValue(read.start, record.value, record.mod_revision, record.create_revision, record.version, lease)]
         if read.keys_only or read.count_only or read.filters:
@@ -134,7 +134,7 @@ class EtcdReader:
         else:
             items, cursor = self._page(read, PAGE_KEYS, PAGE_BYTES, overlay)
         count, size = len(items), sum([len(one.key) + len(one.value) for one in items])
-        self._executor.budget -= _RECORD_COST * count + size
+        self._executor.spend(_RECORD_COST * count + size)
         items, more = select(read, items)
         rest, cursor = 0, _within(cursor, read.end)
         if stops and more and cursor is not None:
@@ -178,7 +178,7 @@ class EtcdReader:
         if overlay is not None:
             for key in changed:
                 count += (overlay.replaced[key].record is not None) - executor.store.exists(executor.prefix + key)
-        executor.budget -= _COUNT_COST * (work + _CHANGED_KEY_WORK * len(changed))
+        executor.spend(_COUNT_COST * (work + _CHANGED_KEY_WORK * len(changed)))
         return count, _within(upto or None, end)
 
     def _with_leases(self, items: list[KeyValue], replaced: Mapping[bytes, Replaced]) -> list[KeyValue]:

@@ -121,8 +121,7 @@ class ExactlyOnce:
             elif type(operation) is Put and not locked and (log is None or log.previous_bytes <= log.full_bytes):
                 key = executor.prefix + operation.key
                 if executor.start <= key < executor.end:
-                    result = executor.revision = executor.revision + 1
-                    executor.write(key, operation.value, result)
+                    result = executor.write(key, operation.value)
                     answers[seq] = Answer(issued_at, result)
                     added.append(seq)
                 else:
@@ -163,7 +162,7 @@ class ExactlyOnce:
         if weight is not None:
             if self._executor.budget <= 0:
                 return ANSWER_HELD_BACK
-            self._executor.budget -= weight
+            self._executor.spend(weight)
         return known.result
 
     def _sessions_of(self, write: Write) -> list[Session]:

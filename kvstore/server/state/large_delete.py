@@ -30,16 +30,16 @@ from kvstore.operations.etcd import Changed, NestedDone, NestedTxn, Ranged
 from kvstore.operations.leases import GrantLease, InspectLease
 from kvstore.operations.snapshots import ReadPin
 from kvstore.operations.traits import Access, Priority, footprint, key_footprint, needs, priority
-from kvstore.operations.two_phase import Attempt, Prepare
+from kvstore.operations.two_phase import Prepare
 from kvstore.server.state.apply import Executor
 from kvstore.server.state.change_limits import CHANGES_TOO_LARGE
 from kvstore.server.state.change_log import BLOCK_OVERHEAD_BYTES, INDEX, PART, EtcdChangeLog
 from kvstore.server.state.command import FingerprintedWrite, OwnedWrite, Write
 from kvstore.server.state.conditional import apply_intents
-from kvstore.server.state.deletion import DELETING, LOCK_ID, Caller, Concurrent, Deletion, Sweep
+from kvstore.server.state.deletion import DELETING, Caller, Concurrent, Deletion, Sweep
 from kvstore.server.state.divided import with_revision
 from kvstore.server.state.history import PINNED_BYTES_MAX, History, Renumbered
-from kvstore.server.state.locks import LOCKED, Intent, Part
+from kvstore.server.state.locks import LOCKED, Intent
 from kvstore.server.state.maintenance import RULES_0_5
 from kvstore.server.state.nested import SpreadEvaluation, execute_nested
 from kvstore.server.state.session import Answer
@@ -70,7 +70,7 @@ def begin(executor: Executor, history: History, txn: NestedTxn, write: Write) ->
     evaluation = SpreadEvaluation(executor, history, txn)
     result, intents = evaluation.evaluate()
     if isinstance(result, Failure):
-        executor.budget = 0  # the entry has read enough
+        executor.exhaust_budget()
         return result
     fingerprint = write.fingerprint if isinstance(write, FingerprintedWrite) else b""
     deletion = Deletion(
@@ -89,9 +89,7 @@ def begin(executor: Executor, history: History, txn: NestedTxn, write: Write) ->
         deletion = replace(deletion, concurrent=Concurrent(puts))
     if len(encode(deletion.stored())) > PREPARED_BYTES_MAX:
         return CHANGES_TOO_LARGE
-    executor.deletion = deletion
-    locks = [*held, *evaluation.locks]
-    executor.locks.update(LOCK_ID, [Part(Attempt(LOCK_ID, None, 0, 0), b"", b"", locks, [], [])], None)
+    executor.begin_deletion(deletion, [*held, *evaluation.locks])
     return DELETING
 
 
@@ -112,7 +110,7 @@ def holds_write(executor: Executor, deletion: Deletion, operation: Mutation) -> 
     if deletion.concurrent is not None:
         return LOCKED if type(operation) is Prepare else None  # so that it holds the only locks
     if type(operation) is Restore and not operation.records:  # from kvstore/server/recovery, which cannot retry
-        executor.deletion = replace(deletion, raise_to=max(deletion.raise_to, operation.revision))
+        executor.update_deletion(replace(deletion, raise_to=max(deletion.raise_to, operation.revision)))
         return Restored(max(deletion.revision, operation.revision), b"")
     if type(operation) is GrantLease:
         return LOCKED if executor.log is not None and executor.log.takes_notes else None
@@ -141,12 +139,10 @@ def advance(executor: Executor, deletion: Deletion) -> Deletion:
     """Make the next changes and store their part. No other changes may be being recorded."""
     assert executor.log is None
     assert executor.revision == deletion.revision - 1 or deletion.concurrent
-    current, executor.revision = executor.revision, deletion.revision - 1
-    log = EtcdChangeLog(executor.revision, {}, stamp=executor.stamp, lease_of=executor.lease_of)
-    executor.log = log
+    log = EtcdChangeLog(deletion.revision - 1, {}, stamp=executor.stamp, lease_of=executor.lease_of)
     step = _Step(executor, deletion)
-    step.run()
-    executor.log, executor.revision = None, current
+    with executor.provisionally(log):
+        step.run()
     deletion = replace(deletion, sweeps=tuple(step.sweeps), intents=step.intents, counts=tuple(step.counts))
     if not log.complete:  # it has deleted a lost record
         return without_history(deletion)
@@ -173,9 +169,7 @@ def _with_part(executor: Executor, deletion: Deletion, log: EtcdChangeLog) -> De
 def finish(executor: Executor, sessions: Sessions, deletion: Deletion) -> tuple[int, Renumbered | None]:
     """Take the next revision and unlock. Return the bytes that history gains, or 0 if the revision was not recorded,
     and what history needs to read the parts of a concurrent delete."""
-    executor.deletion = None
-    executor.revision = revision = executor.revision + 1
-    executor.locks.update(LOCK_ID, (), None)
+    revision = executor.end_deletion()
     renumbered = Renumbered(executor.descriptor.id, revision, deletion.revision)
     for key in deletion.concurrent.puts if deletion.concurrent else ():
         if (record := executor.store.get(executor.prefix + key)) is not None and record.version:  # not a placeholder
@@ -246,8 +240,9 @@ class _Step:
         count = bisect_left(self.intents, key + b"\0", key=_KEY)
         earlier: list[Change] = log.changes
         log.changes = []  # `combine` would examine them again for each key
-        apply_intents(executor, self.intents[:count], {})
-        executor.revision, self.intents = log.after, self.intents[count:]
+        with executor.provisionally(log):  # the next key has the same revision
+            apply_intents(executor, self.intents[:count], {})
+        self.intents = self.intents[count:]
         self._keys_left -= 1
         for change in log.changes:
             self._bytes_left -= len(key) + sum([len(one.value) for one in (change.record, change.previous) if one])

@@ -67,8 +67,8 @@ def execute_mirror(executor: Executor, operation: Mirror) -> Restored | Failure:
             if part.clock_ms is not None:
                 executor.timers.set_age(part.clock_ms)
                 executor.timers.stamp = executor.stamp
-    if part is not None and executor.log is not None:
-        executor.log.complete = False  # these changes are not events, so they end the history and its pins
+    if part is not None:
+        executor.end_history()  # these changes are not events
     executor.raise_revision(operation.revision)
     return Restored(executor.revision, end[KEYSPACE_PREFIX_BYTES:] if end.startswith(executor.prefix) else b"")
 

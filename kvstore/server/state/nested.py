@@ -65,7 +65,7 @@ def execute_nested(
     evaluation = NestedEvaluation(executor, history, txn, may_spread=may_spread)
     result, intents = evaluation.evaluate()
     if result is SPREAD:
-        executor.budget = budget  # for the next evaluation
+        executor.spend(executor.budget - budget)  # a refund, for the next evaluation
     apply_intents(executor, intents, evaluation.known)
     return result
 
@@ -78,7 +78,7 @@ def execute_put_all(executor: Executor, puts: PutAll) -> int | Failure:
     keys = executor.full_keys(puts.keys)
     if refused := executor.oversize_of(keys, puts.values, known):
         return refused
-    executor.budget -= visit_cost(value_bytes(known.values()), len(known))
+    executor.spend(visit_cost(value_bytes(known.values()), len(known)))
     return executor.put_together(keys, puts.values, known)
 
 
@@ -101,10 +101,8 @@ def _replace_if(executor: Executor, txn: NestedTxn) -> NestedDone | None:
     replaced = 0 if old is None else len(old.value)
     if CHANGE_BYTES + len(key) + len(update.value) + replaced > REVISION_BYTES_MAX:
         return None
-    executor.budget -= 2 * visit_cost(replaced) + _RESULT_BYTES
-    revision = executor.revision + 1
-    executor.write(key, update.value, revision, 0, old)
-    executor.revision = revision
+    executor.spend(2 * visit_cost(replaced) + _RESULT_BYTES)
+    revision = executor.write(key, update.value, old=old)
     return NestedDone(revision, True, [Changed(revision, 1)])
 
 
@@ -209,7 +207,7 @@ class NestedEvaluation(Evaluation):
         previous = self._returned([self._item(*pair) for pair in pairs]) if remove.previous else []
         self._delete([key for key, _ in pairs])
         self._change_bytes += sum([CHANGE_BYTES + len(key) + len(record.value) for key, record in pairs])
-        self._executor.budget -= _REMOVAL_COST * len(pairs)
+        self._executor.spend(_REMOVAL_COST * len(pairs))
         return Changed(self._revision_so_far(), len(pairs), previous)
 
     def _select(self, read: Range) -> Ranged | None:

@@ -35,8 +35,6 @@ def execute_delete_range(executor: Executor, operation: DeleteRange) -> RangeDel
             if cursor is None:
                 break
             start = executor.prefix + cursor
-    if deleted:
-        executor.revision += 1
     if not more or cursor is None:
         cursor = (operation.end or executor.user_bounds[1]) if type(operation) is DeletePage else None
-    return RangeDeleted(deleted, executor.revision if deleted else 0, cursor)
+    return RangeDeleted(deleted, executor.take_revision() if deleted else 0, cursor)

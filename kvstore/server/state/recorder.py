@@ -22,7 +22,7 @@ from kvstore.server.state import change_limits, change_log, pins
 from kvstore.server.state.apply import STALE_ROUTE, Executor
 from kvstore.server.state.change_log import BLOCK_OVERHEAD_BYTES, ChangeLog, EtcdChangeLog
 from kvstore.server.state.history import GRACE_MS, History, Renumbered
-from kvstore.server.state.maintenance import RULES_0_4, RULES_0_5, Activate, Compact, Configure
+from kvstore.server.state.maintenance import RULES_0_4, RULES_0_5, Compact, Configure
 from kvstore.server.state.reader import NOT_ACTIVATED
 
 _NO_GROWTH = (0, 0, 0)
@@ -77,7 +77,6 @@ class Recorder:
         pinned = () if history is None else history.pins
         # Headroom implies retention, and is cheaper to check.
         if settings is None or not (self._room > 0 or self.observer is not None or settings.retains or pinned):
-            executor.log = None
             return
         timed = executor.rules >= RULES_0_4
         lifetimes: dict[tuple[bytes, int], Lifetime] | None = {} if pinned or timed else None
@@ -85,7 +84,7 @@ class Recorder:
             log: ChangeLog = EtcdChangeLog(executor.revision, lifetimes, lease_of=executor.lease_of)
         else:
             log = ChangeLog(executor.revision, lifetimes)
-        executor.log = log
+        executor.open_log(log)
         if pinned:
             log.takes_notes = any([pin.cut for pin in pinned])
         if timed:
@@ -101,7 +100,7 @@ class Recorder:
     def end_changes(self) -> None:
         """Store the changes since `begin_changes`. The resulting state must not depend on `observer`."""
         executor, history = self._executor, self._history
-        log, executor.log = executor.log, None
+        log = executor.close_log()
         settings, revision = executor.settings, executor.revision
         if settings is None or history is None:
             return
@@ -138,15 +137,10 @@ class Recorder:
 
     def retain(self, step: Configure | Compact) -> None:
         self.end_changes()  # earlier writes of the entry fall under the earlier settings
-        settings = self._executor.settings
-        if isinstance(step, Activate):
-            self._executor.rules = max(self._executor.rules, step.rules)
         if isinstance(step, Configure):
-            if settings is None or step.settings.version >= settings.version:
-                etcd = settings is not None and settings.etcd
-                settings = msgspec.structs.replace(step.settings, etcd=True, long_keys=True) if etcd else step.settings
-                self._executor.settings = settings
-        elif settings is not None and step.keep_ms is not None:
+            self._executor.configure(step)
+        settings = self._executor.settings
+        if isinstance(step, Compact) and settings is not None and step.keep_ms is not None:
             size = min(settings.history_bytes, step.keep_bytes or settings.history_bytes)
             settings = msgspec.structs.replace(settings, history_ms=step.keep_ms, history_bytes=size)
         if settings is not None:

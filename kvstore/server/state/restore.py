@@ -32,10 +32,8 @@ def execute_restore(executor: Executor, operation: Restore) -> Restored:
     if executor.settings is not None and any(newer):
         # Records with old revisions cannot be events. A new revision without history ends every earlier position.
         executor.raise_revision(executor.revision + 1)
-        if executor.log is not None:
-            executor.log.complete = False
-    executor.raise_revision(operation.revision)
-    executor.uncounted -= 1  # counts as one write, like a batch
+        executor.end_history()
+    executor.raise_revision(operation.revision, writes=1)  # like a batch
     end = executor.end[KEYSPACE_PREFIX_BYTES:] if executor.end.startswith(executor.prefix) else b""
     return Restored(executor.revision, end)
 

@@ -43,10 +43,8 @@ from kvstore.server.state.deletion import Deletion
 from kvstore.server.state.dispatch import dispatch
 from kvstore.server.state.exactly_once import ExactlyOnce
 from kvstore.server.state.history import History, Settings
-from kvstore.server.state.leases import Leases
 from kvstore.server.state.locks import LastPart
 from kvstore.server.state.maintenance import (
-    NEVER_CORRECTED,
     RULES_0_4,
     RULES_0_7,
     Compact,
@@ -75,7 +73,6 @@ from kvstore.server.state.shard_meta import (
     encode_meta,
 )
 from kvstore.server.state.split import ONE_SHARD, divide, first_members
-from kvstore.server.state.timers import Timers
 from kvstore.storage.planes import TIMERS
 from kvstore.storage.protocol import ShardChange, ShardImage
 from raft.types import ConfState
@@ -133,17 +130,8 @@ class ShardState:
         self._frozen_bytes = 0  # the executor's `fresh_bytes` now being flushed
         self._cut_off: list[tuple[ShardState, float]] = []  # children since the freeze, with their data share
         self._taken_in_by: ShardState | None = None
-        self.timers = Timers(store, TIMERS, meta.timers)
-        self.timers.stamp = meta.timers_stamp if meta.rules >= RULES_0_7 else meta.stamp
-        self._executor = Executor(store, meta.descriptor, meta.limits, meta.revision, self.timers)
-        self._executor.settings, self._executor.rules = meta.settings, meta.rules
-        self._executor.deletion = meta.deletion
-        self._executor.corrected = meta.corrected or NEVER_CORRECTED
-        self._executor.enter_epoch(meta.site_epoch)
-        self.leases = self._executor.leases = Leases(store, self._executor, meta.leases)
-        self.locks = self._executor.locks
-        self.locks.absorb(meta.locks)
-        self.locks.last_part = meta.last_part
+        self._executor = Executor(store, meta)
+        self.timers, self.leases, self.locks = self._executor.timers, self._executor.leases, self._executor.locks
         self._recorder = Recorder(self._executor, meta.history)
         self._sessions = Sessions(
             meta.limits, meta.floor, answers_over=meta.answers_over, answer_bytes_over=meta.answer_bytes_over
@@ -256,7 +244,7 @@ class ShardState:
     @property
     def writes(self) -> int:
         """Writes applied since this state was loaded. Unlike the revision, it does not jump at a restore or merge."""
-        return self._executor.revision - self._executor.uncounted
+        return self._executor.writes
 
     @property
     def data_bytes(self) -> int:
@@ -325,8 +313,7 @@ class ShardState:
             self._advance(index, term)
             return [[STALE_ROUTE] * len(decoded.operations) for decoded in writes]
         executor, recorder, once = self._executor, self._recorder, self._once
-        settings, rules, deletion, corrected = executor.settings, executor.rules, executor.deletion, executor.corrected
-        epoch, timers_stamp = executor.site_epoch, self.timers.stamp
+        corrected = executor.corrected
         if stamp < self.stamp:
             stamp = self.stamp
         executor.begin_entry(stamp)
@@ -341,10 +328,6 @@ class ShardState:
             recorder.end_changes()
         except BaseException:
             executor.roll_back()
-            executor.settings, executor.rules, executor.deletion = settings, rules, deletion
-            executor.corrected = corrected
-            executor.enter_epoch(epoch)
-            self.timers.stamp = timers_stamp
             self._sessions.roll_back()
             recorder.roll_back()
             raise
@@ -361,21 +344,15 @@ class ShardState:
     @contextmanager
     def reading(self, view: ShardData) -> Iterator[None]:
         """Access the store through this view of it (lost_records.py)."""
-        self._use(view)
+        self._executor.use(view)
         try:
             yield
         finally:
-            self._use(self._store)
-
-    def _use(self, store: ShardData) -> None:
-        self._executor.store = store
-        self.timers.use(store)
-        self.leases.use(store)
+            self._executor.use(self._store)
 
     def end_history(self) -> None:
         """Keep no history up to and including the current entry's changes. Call during `apply_entry`."""
-        if self._executor.log is not None:
-            self._executor.log.complete = False
+        self._executor.end_history()
 
     def _skip_to(self, stamp: int) -> None:
         self._sessions.restart_ages(stamp, horizon=self._sessions.horizon(self.stamp))
@@ -398,14 +375,13 @@ class ShardState:
                     self.locks.last_part = LastPart(self._executor.stamp, self.revision)
                     self.timers.stamp = self.stamp
                 if self.deletion is not None and isinstance(step, Compact) and 0 < step.keep_bytes < self.deletion.size:
-                    self._executor.deletion = large_delete.without_history(self.deletion)  # a disk is full
+                    self._executor.update_deletion(large_delete.without_history(self.deletion))  # a disk is full
             elif isinstance(step, DeleteMore):
                 self._delete_more(is_watched=isinstance(step, DeleteMoreWatched))
             elif isinstance(step, TrimResults):
                 self._sessions.trim(step)
             elif isinstance(step, CorrectTime):
-                if step.corrections.last.stamp > self.corrected.corrections.last.stamp:
-                    self._executor.corrected = step
+                self._executor.correct_time(step)
             elif self.is_passive:
                 pass  # it was staged before the timers were held
             elif self.holds_expiry and isinstance(step, Expire | ExpireLeases):
@@ -426,7 +402,8 @@ class ShardState:
         if executor.deletion is None:
             return
         recorder.end_changes()
-        executor.deletion = deletion = large_delete.advance(executor, executor.deletion)
+        deletion = large_delete.advance(executor, executor.deletion)
+        executor.update_deletion(deletion)
         if not deletion.sweeps and not deletion.intents:
             recorder.add_divided(*large_delete.finish(executor, self._sessions, deletion), is_watched=is_watched)
             executor.raise_revision(deletion.raise_to)
@@ -486,7 +463,9 @@ class ShardState:
         child.observer = self.observer
         child.dirty = True
         self._flushed_bytes -= right_bytes
-        child._frozen_bytes, child._executor.fresh_bytes = self._take_away(right_part)
+        child._frozen_bytes = int(self._frozen_bytes * right_part)
+        self._frozen_bytes -= child._frozen_bytes
+        executor.share_fresh_bytes(child._executor, right_part)
         self._cut_off.append((child, right_part))
         self._recorder.history = self.history and self.history.narrowed(left)
         self._follow(left)
@@ -554,33 +533,26 @@ class ShardState:
         for half in (self, source):
             has_same_time = half.corrected.corrections == self.corrected.corrections  # a skip is no age
             half._count_passive_time(max(self.stamp, half.stamp) if has_same_time else half.stamp)
+        ours, theirs = self._recorder.history_or_empty(), source._recorder.history_or_empty()
+        lower, higher = sorted((self, source), key=lambda half: half.revision)
+        skipped = Delta(*user_bounds(lower.descriptor), lower.revision, higher.revision, [])
         executor = self._executor
-        executor.settings = max(filter(None, (self.settings, source.settings)), default=None)
-        executor.rules = max(self.rules, source.rules)
-        executor.enter_epoch(max(self.site_epoch, source.site_epoch))
-        executor.corrected = max(self.corrected, source.corrected, key=lambda one: one.order)
+        executor.absorb(source._executor)
         if ages_from := self.corrected.stamp:
             horizon = max(half._sessions.horizon(half.stamp) for half in (self, source))
             self._sessions.restart_ages(ages_from, horizon=horizon)
         if executor.settings is not None:
-            history = self._recorder.history_or_empty().joined(source._recorder.history_or_empty())
+            history = ours.joined(theirs)
             grace = executor.rules >= RULES_0_4
             stamp = max(self.stamp, source.stamp)
             history = history.timed(stamp) if grace else history
             self._recorder.history = history.compacted(executor.settings, stamp, grace=grace, ages_from=ages_from)
-        lower, higher = sorted((self, source), key=lambda half: half.revision)
-        skipped = Delta(*user_bounds(lower.descriptor), lower.revision, higher.revision, [])
-        executor.raise_revision(source.revision)
-        self.timers.absorb(source.timers)
-        self.leases.absorb(source.leases)
-        self.locks.absorb(source.locks.meta)
         if self.rules >= RULES_0_7:
             lasts = [half.locks.last_part or LastPart(half.stamp, 0) for half in (self, source)]
             merged_stamp = max(last.merged_stamp for last in lasts)
             self.locks.last_part = LastPart(max(last.stamp for last in lasts), self.revision, merged_stamp)
         self._flushed_bytes += source._flushed_bytes
         self._frozen_bytes += source._frozen_bytes
-        executor.fresh_bytes += source._executor.fresh_bytes
         source._taken_in_by = self
         self.stamp = self.timers.stamp = max(self.stamp, source.stamp)
         self._sessions.absorb(source._sessions)
@@ -733,7 +705,7 @@ class ShardState:
     def change(self, *, is_only_copy: bool = False) -> ShardChange:
         """Return the changes to flush since the last call. Call in the same step as `store.freeze()`."""
         self.dirty = False
-        self._frozen_bytes, self._executor.fresh_bytes = self._executor.fresh_bytes, 0
+        self._frozen_bytes = self._executor.take_fresh_bytes()
         self._cut_off.clear()
         shard = self.descriptor
         return ShardChange(self.image(), self._sessions.take_changes(), shard.start, shard.end, is_only_copy)
@@ -750,10 +722,3 @@ class ShardState:
         self._cut_off.clear()
         state._flushed_bytes += data_bytes
         state._frozen_bytes = 0
-
-    def _take_away(self, part: float) -> tuple[int, int]:
-        """Deduct a split child's share of the unflushed byte counts."""
-        frozen, fresh = int(self._frozen_bytes * part), int(self._executor.fresh_bytes * part)
-        self._frozen_bytes -= frozen
-        self._executor.fresh_bytes -= fresh
-        return frozen, fresh

@@ -59,7 +59,7 @@ class Timers:
         self._store = store
         self.plane = plane
         self.serial, self.elapsed = self._before = (0, ()) if meta is None else (meta.serial, meta.elapsed)
-        self.stamp = 0  # of the keys' timers only. The shard stores it, and rolls it back
+        self.stamp = 0  # of the keys' timers only. The shard stores it, and its executor rolls it back
         self._undo: list[tuple[bytes, Held]] = []
         self.changed: list[tuple[bytes, Timer | None]] = []  # by the last entry, in order; None = cancelled
         self.restarted: set[int] = set()  # the serial numbers among them that replaced a key's TTL
