@@ -28,7 +28,7 @@ BUGS = (
         says="A standby applies an increment's writes but not its deletes, so it equals no cut.",
         seen="etcd's make-mirror (issue 16431)",
         patches=(
-            Edit("kvstore.server.state.mirror:_mirror_keys", "(old := executor.store.get(key)) is not None", "False"),
+            Edit("kvstore.server.state.standby:_copy_keys", "(old := executor.store.get(key)) is not None", "False"),
         ),
         world=TwoSites((Round("failover", (("write", "active"), ("settle", "standby"))),)),
         seeds_max=3,

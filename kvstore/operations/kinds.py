@@ -39,7 +39,6 @@ from kvstore.operations.keys import (
     TxnDone,
 )
 from kvstore.operations.leases import LeaseMutation, LeaseRead, LeaseResult
-from kvstore.operations.mirror import Mirror
 from kvstore.operations.past import PastRead, PastResult
 from kvstore.operations.snapshots import (
     ChangePin,
@@ -50,6 +49,7 @@ from kvstore.operations.snapshots import (
     SnapshotRead,
     SnapshotTaken,
 )
+from kvstore.operations.standby import StandbyWrite
 from kvstore.operations.turns import TakeTurn
 from kvstore.operations.two_phase import (
     Committed,
@@ -73,7 +73,7 @@ Mutation = (
     | TimedRestore
     | Import
     | TimedImport
-    | Mirror
+    | StandbyWrite
     | Incr
     | SetTtl
     | TwoPhaseOperation

@@ -7,7 +7,7 @@ import pytest
 
 from jepsen.sim import machine
 from kvstore.operations import encode
-from kvstore.operations.mirror import Mirror
+from kvstore.operations.standby import StandbyWrite
 from kvstore.wire.stream import Mutate
 from tests.node.clocks import client
 from tests.node.simulated import simulated_nodes
@@ -16,9 +16,9 @@ pytestmark = pytest.mark.medium
 
 
 async def enter(nodes, epoch):
-    mirror = Mirror(1, b"", b"", epoch)
-    frame = Mutate(0, 0, 0, 5_000, b"", 0, 0, msgspec.Raw(encode([mirror])))
-    await nodes.on("n1", lambda node: node.admin._router.send(1, mirror, frame))
+    operation = StandbyWrite(1, b"", b"", epoch)
+    frame = Mutate(0, 0, 0, 5_000, b"", 0, 0, msgspec.Raw(encode([operation])))
+    await nodes.on("n1", lambda node: node.admin._router.send(1, operation, frame))
 
 
 @pytest.mark.parametrize("reboots", [False, True])

@@ -30,7 +30,7 @@ from kvstore.backups.backup.store import StoreError
 from kvstore.backups.cluster.archive_reports import location_of
 from kvstore.backups.restore.archive_source import parallel_for
 from kvstore.backups.restore.keyspaces import create_keyspace
-from kvstore.backups.standby.configuration import mirror_policy, mirror_settings, read_policy
+from kvstore.backups.standby.configuration import copy_policy, copy_settings, read_policy
 from kvstore.backups.standby.greeter import UNANSWERED, Greeter
 from kvstore.backups.standby.ledger import patiently
 from kvstore.backups.standby.link import Link
@@ -253,8 +253,8 @@ class Applier:
         state = manifest.checksum, [row["number"] for row in self._keyspaces.values()], self._report.kept
         if state != self._configured:
             await self._send()  # so that the next applier knows which credentials are the standby's own
-            await mirror_policy(self._ledger, manifest, self._keyspaces, self._report.kept)
-            await mirror_settings(self._ledger, manifest, self._keyspaces)
+            await copy_policy(self._ledger, manifest, self._keyspaces, self._report.kept)
+            await copy_settings(self._ledger, manifest, self._keyspaces)
             self._configured = state
 
     # -- one keyspace

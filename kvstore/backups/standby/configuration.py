@@ -23,7 +23,7 @@ async def read_policy(ledger: Ledger) -> PolicyDocument:
     return msgspec.convert(await ledger.get("/v1/policy", object), PolicyDocument)
 
 
-async def mirror_policy(
+async def copy_policy(
     ledger: Ledger, manifest: ClusterManifest, keyspaces: Mapping[str, documents.Keyspace], kept: Sequence[str]
 ) -> None:
     """Raises CommandFailed."""
@@ -43,9 +43,7 @@ async def mirror_policy(
         await ledger.change(limits=entries)
 
 
-async def mirror_settings(
-    ledger: Ledger, manifest: ClusterManifest, keyspaces: Mapping[str, documents.Keyspace]
-) -> None:
+async def copy_settings(ledger: Ledger, manifest: ClusterManifest, keyspaces: Mapping[str, documents.Keyspace]) -> None:
     """Raises CommandFailed."""
     rows = (await ledger.get("/v1/settings", documents.Settings))["settings"]
     own = {row["name"]: row["value"] for row in rows if row["changed"]}

@@ -30,7 +30,7 @@ from kvstore.backups.standby.promotion_checks import UNREADABLE, PromotionChecks
 from kvstore.backups.standby.shards import announce_role, visit_shards
 from kvstore.base.revision_floor import floor_above
 from kvstore.base.site import OWN, AppliedCut
-from kvstore.operations.mirror import StartTimers
+from kvstore.operations.standby import StartTimers
 from kvstore.remote.failure import CommandFailed
 from kvstore.remote.reporting import note, warn
 

@@ -1,4 +1,4 @@
-"""Sends Mirror operations to the shards of a keyspace: the contents of a cut, or a change of role.
+"""Sends StandbyWrite operations to the shards of a keyspace: the contents of a cut, or a change of role.
 
 Invariant: a range counts as done only when the shards' own answers have covered it, whatever the routes say.
 """
@@ -20,7 +20,7 @@ from kvstore.backups.standby.ledger import Ledger, patiently
 from kvstore.base.limits import KEYSPACE_PREFIX_BYTES, RESTORE_RECORDS_MAX
 from kvstore.operations import Restored
 from kvstore.operations.leases import home_key
-from kvstore.operations.mirror import Keys, LeaseKeys, LiveLeases, Mirror, MirroredKey, Rows, StartTimers
+from kvstore.operations.standby import CutKey, Keys, LeaseKeys, LiveLeases, Rows, StandbyWrite, StartTimers
 from kvstore.remote.shard_routes import field_bytes, parse_routes
 from kvstore.remote.window import Window
 from kvstore.storage.keys import DATA
@@ -44,7 +44,7 @@ class _Sender:
         self._uploader = Uploader(ledger.rest, session, keyspace, path="/v1/standby")
 
     async def send(self, start: bytes, end: bytes, revision: int, part: Rows | StartTimers | None) -> Restored:
-        operation = Mirror(0, start, end, self._epoch, revision, part)
+        operation = StandbyWrite(0, start, end, self._epoch, revision, part)
         answer = await self._uploader.post(start, operation, final=("CONFLICT", "NOT_FOUND"))
         return Restored(answer["revision"], field_bytes(answer, "end"))
 
@@ -131,18 +131,18 @@ class CutWriter:
             part = replace(part, rows=part.rows[bisect_left(keys, start) :])
 
 
-def _batches(rows: Iterator[Row], clock_ms: int) -> Iterator[list[MirroredKey]]:
+def _batches(rows: Iterator[Row], clock_ms: int) -> Iterator[list[CutKey]]:
     for block in blocks_of(rows, BATCH_BYTES, RESTORE_RECORDS_MAX):
-        yield [_mirrored(row, clock_ms) for row in block]
+        yield [_cut_key(row, clock_ms) for row in block]
 
 
-def _mirrored(row: Row, clock_ms: int) -> MirroredKey:
+def _cut_key(row: Row, clock_ms: int) -> CutKey:
     stored, raw, ttl_ms, lease = row
     key = stored[len(DATA) + KEYSPACE_PREFIX_BYTES :]
     if not raw:
-        return MirroredKey(key, None)
+        return CutKey(key, None)
     one, deadline_ms = decode_data(stored, raw), clock_ms + ttl_ms if ttl_ms and not lease else 0
-    return MirroredKey(key, one.value, one.mod_revision, one.create_revision, one.version, deadline_ms, lease)
+    return CutKey(key, one.value, one.mod_revision, one.create_revision, one.version, deadline_ms, lease)
 
 
 def _joined(ranges: Sequence[tuple[bytes, bytes]]) -> list[tuple[bytes, bytes]]:

@@ -2,7 +2,7 @@
 
 kvstore/backups/standby decides what to change, and in which order.
 
-Invariant: a Mirror reaches a shard only with the epoch that the policy has.
+Invariant: a StandbyWrite reaches a shard only with the epoch that the policy has.
 Invariant: a cluster that is founded as a standby never serves clients before its promotion. They may list both sites,
            and one write would keep it active beside the other.
 Invariant: the metrics come from the local policy and meta replica, so they need no leader.
@@ -24,7 +24,7 @@ from kvstore.base.limits import ETCD_REQUEST_BYTES_MAX
 from kvstore.base.site import CLOSED, CONDITIONS, FOUNDED_AS_STANDBY, Following, Site, SiteChange
 from kvstore.base.versions import Feature
 from kvstore.operations import Batch, Failure, Restored
-from kvstore.operations.mirror import Mirror, check_mirror
+from kvstore.operations.standby import StandbyWrite, check_standby_write
 from kvstore.server.admin.access import NodeAccess, catch_up_meta
 from kvstore.server.admin.peers import calls
 from kvstore.server.admin.policy import PolicyAdmin
@@ -119,14 +119,14 @@ class SiteAdmin:
         self._environment.cluster_version.require(Feature.PAIRED_SITES)
         await self._node.at_leader(META_SHARD, calls.open_site(ticket=ticket))
 
-    async def mirror(self, keyspace: str, operation: Mirror, *, timeout_ms: int) -> Restored:
+    async def write(self, keyspace: str, operation: StandbyWrite, *, timeout_ms: int) -> Restored:
         if keyspace == LOCK_KEYSPACE:
             raise Invalid(f"each site has its own keyspace {LOCK_KEYSPACE}")
         number = await self._router.keyspace_number(keyspace)
         if operation.epoch != self.site.epoch and operation.epoch != (await self._policy.refresh()).site.epoch:
             raise Conflict(f"the cluster has changed its role, and now {CONDITIONS[self.site.role]}")
         limits, is_etcd = self._environment.config.limits, self._cached().tenants.get(number, Tenant()).etcd
-        check_mirror(operation, limits.raised_to(ETCD_REQUEST_BYTES_MAX) if is_etcd else limits)
+        check_standby_write(operation, limits.raised_to(ETCD_REQUEST_BYTES_MAX) if is_etcd else limits)
         frame = Mutate(0, 0, 0, timeout_ms, b"", 0, 0, msgspec.Raw(ops.encode([operation])))
         (result,) = (await self._router.send(number, operation, frame)).results
         if isinstance(result, Failure):

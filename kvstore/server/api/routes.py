@@ -372,7 +372,7 @@ _CLUSTER = (
     Route("POST /v1/standby", Need.ADMIN, lambda api: api.standby.report, "reportStandby",
           "Record the progress of a standby's applier.",
           _ok("SiteChanged"), _ADMIN, body=_json("SiteChange"), periodic=True),
-    Route("POST /v1/standby/{keyspace}", Need.ADMIN, lambda api: api.standby.mirror, "mirror",
+    Route("POST /v1/standby/{keyspace}", Need.ADMIN, lambda api: api.standby.write, "mirror",
           "Apply part of a cut, or a change of role, in one shard. For kvctl standby.",
           _ok("Restored", "The shard's revision, and the key at which to continue."), _WRITE,
           "keyspace timeout", body={MSGPACK: {"schema": {}}}, periodic=True),

@@ -100,7 +100,7 @@ class HostCore:
         self.frozen: dict[int, Replica] = {}  # merge sources, by group
         self.removed: dict[int, Replica] = {}  # removed members awaiting destruction, by group
         self._contradicted: set[int] = set()  # spares `diverged` a visit to every replica
-        self._settled_as: dict[int, tuple[object, ...]] = {}  # by group: `Replica.standing` at the last `_settle`
+        self._settled_as: dict[int, tuple[object, ...]] = {}  # by group: `Replica.settle_inputs` at the last `_settle`
         config = environment.config
         self._election_ticks = election_ticks = election_ticks_of(config)
         self.liveness = Liveness(silent_ticks_max=election_ticks, tick_ms=config.tick_ms)
@@ -558,10 +558,10 @@ class HostCore:
     def _settle(self, replica: Replica, now_ms: int) -> None:
         if self.replicas.get(replica.group) is not replica:
             return
-        standing = replica.standing
-        if standing == self._settled_as.get(replica.group) and self.hibernation.is_settled(replica):
+        inputs = replica.settle_inputs
+        if inputs == self._settled_as.get(replica.group) and self.hibernation.is_settled(replica):
             return  # the common case under load
-        self._settled_as[replica.group] = standing
+        self._settled_as[replica.group] = inputs
         self.peer_set.settle(replica.group, replica.state, now_ms)
         if replica.take_leader_change():
             self.leadership_changed = True

@@ -222,7 +222,7 @@ class Replica:
         return state.descriptor
 
     @property
-    def standing(self) -> tuple[object, ...]:
+    def settle_inputs(self) -> tuple[object, ...]:
         """The inputs of `HostCore._settle`, which skips an awake replica while they are unchanged."""
         state = self.state
         shard = (None, 0, None) if state is None else (state.descriptor, state.applied_term, state.merging)

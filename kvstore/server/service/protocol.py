@@ -18,7 +18,7 @@ from kvstore.base.site import Site, SiteChange
 from kvstore.base.time_corrections import Corrections
 from kvstore.base.versions import Feature
 from kvstore.operations import Mutation, ReadOperation, Restored, Result
-from kvstore.operations.mirror import Mirror
+from kvstore.operations.standby import StandbyWrite
 from kvstore.server.meta.archives import ArchiveReport, RestoredFrom
 from kvstore.server.meta.policy import Access, Alarm
 from kvstore.server.resources.long_work import Slices
@@ -375,7 +375,7 @@ class Sites(Protocol):
     async def open(self, ticket: str) -> None: ...
     async def describe(self) -> documents.Standby: ...
     async def change(self, change: SiteChange) -> documents.SiteChanged: ...
-    async def mirror(self, keyspace: str, operation: Mirror, *, timeout_ms: int) -> Restored:
+    async def write(self, keyspace: str, operation: StandbyWrite, *, timeout_ms: int) -> Restored:
         """No grant, limit or suspension applies, so the caller must have the admin role."""
 
 

@@ -193,7 +193,7 @@ class Executor:
             self.corrected = step
 
     def enter_epoch(self, epoch: int) -> None:
-        """See mirror.py."""
+        """See standby.py."""
         self.site_epoch, self.is_passive = epoch, is_passive(epoch)
 
     def absorb(self, source: Executor) -> None:

@@ -18,8 +18,8 @@ from kvstore.base.limits import LONG_KEY_BYTES_MAX, SESSION_BYTES, Limits
 from kvstore.base.shards import ShardDescriptor
 from kvstore.operations import Batch, DeleteRange, Mutation, Put, Restore, Txn, decode_mutations
 from kvstore.operations.etcd import CompactTo, NestedTxn, PutAll, Update, steps_of
-from kvstore.operations.mirror import Keys, Mirror
 from kvstore.operations.snapshots import ChangePin
+from kvstore.operations.standby import Keys, StandbyWrite
 from kvstore.operations.two_phase import TWO_PHASE, Prepare
 from kvstore.server.state.maintenance import Step
 
@@ -234,7 +234,7 @@ def _check_keys(operation: Mutation) -> None:
         _check_all([inner.key for inner in operation.operations])
     elif isinstance(operation, Restore):
         _check_all([item.key for item in operation.records])
-    elif isinstance(operation, Mirror):
+    elif isinstance(operation, StandbyWrite):
         if max(len(operation.key), len(operation.end)) > LONG_KEY_BYTES_MAX:
             raise DamagedRecord("entry has a range with a bound that is too long")
         _check_all(operation.part.keys() if isinstance(operation.part, Keys) else [])

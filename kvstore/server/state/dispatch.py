@@ -16,8 +16,8 @@ from kvstore.operations import (
 from kvstore.operations.etcd import CompactTo, EtcdMutation, NestedTxn, PutAll
 from kvstore.operations.imports import Import
 from kvstore.operations.leases import LeaseMutation
-from kvstore.operations.mirror import Mirror
 from kvstore.operations.snapshots import ChangePin
+from kvstore.operations.standby import StandbyWrite
 from kvstore.operations.traits import Priority, footprint, priority
 from kvstore.operations.two_phase import TWO_PHASE, Prepare
 from kvstore.server.state.apply import ANSWERS_TOO_LARGE, STALE_ROUTE, Executor
@@ -30,7 +30,6 @@ from kvstore.server.state.history_reads import compacted
 from kvstore.server.state.large_delete import holds_write, meets_lock
 from kvstore.server.state.locks import LOCKED, wanted_by
 from kvstore.server.state.maintenance import RULES_0_4
-from kvstore.server.state.mirror import NOT_ACTIVE, execute_mirror, is_for_passive
 from kvstore.server.state.nested import execute_nested, execute_put_all
 from kvstore.server.state.participant import Participant
 from kvstore.server.state.pins import PIN_IN_SESSION
@@ -39,6 +38,7 @@ from kvstore.server.state.reader import NOT_ACTIVATED
 from kvstore.server.state.recorder import Recorder
 from kvstore.server.state.restore import execute_restore
 from kvstore.server.state.sessions import Sessions
+from kvstore.server.state.standby import NOT_ACTIVE, execute_standby_write, is_for_passive
 
 _COMMON = frozenset((Put, Delete, Cas, Batch))  # these skip the isinstance checks, which take microseconds
 
@@ -75,8 +75,8 @@ def dispatch(executor: Executor, sessions: Sessions, recorder: Recorder, operati
         return execute_import(executor, operation)
     if isinstance(operation, Restore):  # after Import, its subclass
         return execute_restore(executor, operation)
-    if isinstance(operation, Mirror):
-        return execute_mirror(executor, operation)
+    if isinstance(operation, StandbyWrite):
+        return execute_standby_write(executor, operation)
     if isinstance(operation, ChangePin):
         return PIN_IN_SESSION  # ShardState handles the others
     return executor.execute(operation)

@@ -305,7 +305,7 @@ class Leases:
         if timer is not None and timer.duration_ms == HELD_MS and (found := self.at(home)) is not None:
             self.timers.start(home, min(remaining_ms, found.ttl_ms), self._shard.stamp)
 
-    def grant_mirrored(self, lease: int, ttl_ms: int, owner: str) -> None:
+    def grant_copied(self, lease: int, ttl_ms: int, owner: str) -> None:
         """Make it a live lease of a standby. It keeps its list."""
         found = self.at(home := self._home(lease))
         wanted = Lease(lease, ttl_ms, owner, listed=found.listed if found else 0, swept=found.swept if found else 0)
@@ -314,11 +314,11 @@ class Leases:
             self._renew(home, wanted)
 
     def expect(self, lease: int) -> None:
-        """Before a mirrored key is listed. A cut may have keys of an ended lease, so it starts with the least TTL."""
+        """Before a copied key is listed. A cut may have keys of an ended lease, so it starts with the least TTL."""
         if self._covers(home := self._home(lease)) and self.at(home) is None:
-            self.grant_mirrored(lease, 1, "")
+            self.grant_copied(lease, 1, "")
 
-    def end_mirrored(self, home: bytes) -> None:
+    def end_copied(self, home: bytes) -> None:
         """Its keys stay until a later cut deletes them, or the shard becomes active."""
         lease = self.at(home)
         assert lease is not None, "a timer has outlived its lease"

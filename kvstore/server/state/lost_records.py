@@ -31,7 +31,7 @@ from kvstore.operations.clipping import contains
 from kvstore.operations.etcd import PutAll, Range, Remove, Update
 from kvstore.operations.imports import Import
 from kvstore.operations.leases import DeleteLeased, ForgetKeys, GrantLease, RenewLease, RevokeLease
-from kvstore.operations.mirror import Mirror
+from kvstore.operations.standby import StandbyWrite
 from kvstore.operations.two_phase import TWO_PHASE, Prepare
 from kvstore.server.state.command import DecodedWrite, Maintain
 from kvstore.server.state.data import ShardData
@@ -287,7 +287,7 @@ def needs(operation: Mutation, key: bytes) -> bool:
 
 
 def _uses_lease(step: traits.Step) -> bool:
-    return isinstance(step, GrantLease | RenewLease | LeasedPut | Mirror) or (
+    return isinstance(step, GrantLease | RenewLease | LeasedPut | StandbyWrite) or (
         isinstance(step, Update) and step.lease != 0
     )
 
@@ -299,7 +299,7 @@ def _reads(step: traits.Step, key: bytes) -> bool:
         return step.key == key
     if isinstance(step, Remove) and not step.previous:
         return False
-    if isinstance(step, (Put, PutAll, Delete, DeleteRange, DeleteLeased, Mirror, *TWO_PHASE)):
+    if isinstance(step, (Put, PutAll, Delete, DeleteRange, DeleteLeased, StandbyWrite, *TWO_PHASE)):
         return False
     return _covers(step, key)
 

@@ -39,10 +39,10 @@ from kvstore.server.state.history import History
 from kvstore.server.state.large_delete import holds_read
 from kvstore.server.state.lease_reads import read_leases
 from kvstore.server.state.locks import LOCKED
-from kvstore.server.state.mirror import NOT_ACTIVE
 from kvstore.server.state.past_scan import scan_at
 from kvstore.server.state.pins import PIN_LOST, keeps_cut
 from kvstore.server.state.reads import read_page, scan_result
+from kvstore.server.state.standby import NOT_ACTIVE
 from kvstore.server.state.time_reads import TimeReader
 
 STEP_KEYS = 64  # gets between checks of the loaded size

@@ -9,7 +9,7 @@ from operator import attrgetter
 
 from kvstore.base.limits import KEYSPACE_PREFIX_BYTES
 from kvstore.operations import Item, Restore, Restored, TimedRestore
-from kvstore.operations.mirror import MirroredKey
+from kvstore.operations.standby import CutKey
 from kvstore.server.state.apply import Executor
 from kvstore.server.state.change_limits import REPLACED_BYTES_MAX
 from kvstore.server.state.data import ShardData
@@ -52,5 +52,5 @@ def _are_newer(store: ShardData, keys: list[bytes], items: list[Item], known: Kn
     return newer
 
 
-def records_of(items: Iterable[Item | MirroredKey]) -> list[Record]:
+def records_of(items: Iterable[Item | CutKey]) -> list[Record]:
     return [Record(one.value or b"", one.mod_revision, one.create_revision, one.version) for one in items]

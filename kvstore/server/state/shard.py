@@ -216,7 +216,7 @@ class ShardState:
 
     @property
     def is_passive(self) -> bool:
-        """Whether it refuses writes and holds its timers; see mirror.py."""
+        """Whether it refuses writes and holds its timers; see standby.py."""
         return self._executor.is_passive
 
     @property

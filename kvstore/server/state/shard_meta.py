@@ -96,7 +96,7 @@ class ShardMeta(msgspec.Struct, array_like=True, frozen=True, forbid_unknown_fie
     pins_paused: bool = False  # the leader has changed since `stamp`
     deletion: Deletion | None = None  # the large delete in progress
     corrected: CorrectTime | None = None  # the last one that took effect
-    site_epoch: int = 0  # see mirror.py
+    site_epoch: int = 0  # see standby.py
     last_part: LastPart | None = None  # None before the rules of 0.7
     timers_stamp: int = 0  # `Timers.stamp`; 0 before the rules of 0.7
 

@@ -283,7 +283,7 @@ class FakeSites:
     async def change(self, change: Any) -> dict[str, Any]:
         return {"role": self.site.role, "epoch": self.site.epoch}
 
-    async def mirror(self, keyspace: str, operation: Any, *, timeout_ms: int) -> Restored:
+    async def write(self, keyspace: str, operation: Any, *, timeout_ms: int) -> Restored:
         return Restored(operation.revision, operation.end)
 
 

@@ -4,7 +4,7 @@ from kvstore import operations as ops
 from kvstore.base.position import Position
 from kvstore.operations import etcd, leases, past, snapshots, two_phase
 from kvstore.operations.imports import Import, ImportStep, TimedImport
-from kvstore.operations.mirror import Mirror
+from kvstore.operations.standby import StandbyWrite
 from kvstore.operations.turns import TakeTurn
 from tests.server.service.secured import CREDENTIALS
 
@@ -108,7 +108,7 @@ FOR_NODES = [
     two_phase.Forget(0, b"a/", ATTEMPT.id),
     two_phase.Recall(0, b"a/"),
     leases.ForgetKeys(0, 7, 1, []),
-    Mirror(0, b"a/", b"a0", 0),
+    StandbyWrite(0, b"a/", b"a0", 0),
     leases.DeleteLeased(0, b"a/1", 7, 1),
     snapshots.ChangePin(0, b"a/", b"a0", 1_000, bytes(16), True),
     snapshots.PinCut(0, b"a/", b"a0", 1_000, bytes(16), True),

@@ -6,7 +6,7 @@ from aiohttp import web
 from kvstore.base.errors import Invalid
 from kvstore.base.limits import KIB, Limits
 from kvstore.base.site import Opening, SiteChange
-from kvstore.operations.mirror import Mirror
+from kvstore.operations.standby import StandbyWrite
 from kvstore.server.api.http.body import BodyReader, decode_body, decode_json
 from kvstore.server.api.http.encoding import bytes_field, document
 from kvstore.server.api.http.identity import principal_of
@@ -16,7 +16,7 @@ from kvstore.server.service.protocol import Sites
 
 _decode_change = msgspec.json.Decoder(SiteChange).decode
 _decode_opening = msgspec.json.Decoder(Opening).decode
-_decode_mirror = msgspec.msgpack.Decoder(Mirror).decode
+_decode_write = msgspec.msgpack.Decoder(StandbyWrite).decode
 
 
 class StandbyEndpoint:
@@ -49,9 +49,9 @@ class StandbyEndpoint:
         body = await self._bodies.read(request, self._limits.request_bytes_max // 2, "body")  # it is passed on
         return decode_json(_decode_change, body, "body")
 
-    async def mirror(self, request: web.Request) -> web.Response:
+    async def write(self, request: web.Request) -> web.Response:
         keyspace = decode_name(segment_of(request, 3), "keyspace")
         timeout_ms = timeout_of(request, query_of(request, frozenset({"timeout_ms"})), self._limits)
         body = await self._bodies.read(request, self._limits.request_bytes_max, "body")
-        result = await self._sites.mirror(keyspace, decode_body(_decode_mirror, body, "body"), timeout_ms=timeout_ms)
+        result = await self._sites.write(keyspace, decode_body(_decode_write, body, "body"), timeout_ms=timeout_ms)
         return document(request, {"revision": result.revision, **bytes_field("end", result.end)})

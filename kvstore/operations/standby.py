@@ -1,6 +1,6 @@
 """The operation that makes a shard passive or active, and that writes an archive's cuts into a standby.
 
-server/state/mirror.py executes it. Only nodes send it, for an administrator's request to /v1/standby.
+server/state/standby.py executes it. Only nodes send it, for an administrator's request to /v1/standby.
 """
 
 from typing import Annotated
@@ -18,7 +18,7 @@ Number = Annotated[int, msgspec.Meta(ge=0, le=REVISION_RESTORED_MAX)]
 _Page = msgspec.Meta(max_length=RESTORE_RECORDS_MAX)
 
 
-class MirroredKey(msgspec.Struct, array_like=True, gc=False, forbid_unknown_fields=True):
+class CutKey(msgspec.Struct, array_like=True, gc=False, forbid_unknown_fields=True):
     key: bytes
     value: bytes | None  # None deletes the key
     mod_revision: Number = 0
@@ -29,7 +29,7 @@ class MirroredKey(msgspec.Struct, array_like=True, gc=False, forbid_unknown_fiel
 
 
 class Keys(msgspec.Struct, array_like=True, tag=1, forbid_unknown_fields=True):
-    rows: Annotated[list[MirroredKey], _Page]
+    rows: Annotated[list[CutKey], _Page]
     is_whole: bool = False  # the range's other keys are deleted
 
     def keys(self) -> list[bytes]:
@@ -55,15 +55,15 @@ class LiveLeases(msgspec.Struct, array_like=True, tag=3, forbid_unknown_fields=T
 
 
 class StartTimers(msgspec.Struct, array_like=True, tag=4, forbid_unknown_fields=True):
-    """Sets the clock of mirrored TTLs. The shard adds the time until it is active. Leases get their whole TTL."""
+    """Sets the clock of copied TTLs. The shard adds the time until it is active. Leases get their whole TTL."""
 
-    clock_ms: Number | None  # None if the keys were not mirrored: the shard knows their age
+    clock_ms: Number | None  # None if the keys were not copied: the shard knows their age
 
 
 Rows = Keys | LeaseKeys | LiveLeases
 
 
-class Mirror(msgspec.Struct, array_like=True, tag=74, gc=False):
+class StandbyWrite(msgspec.Struct, array_like=True, tag=74, gc=False):
     """Applies `part` within [key, end), as far as one shard and one step reach, and raises the shard's revision.
 
     Returns Restored: the shard's revision, and where to continue, which is `end` if nothing is left. Rows must be in
@@ -78,7 +78,7 @@ class Mirror(msgspec.Struct, array_like=True, tag=74, gc=False):
     part: Keys | LeaseKeys | LiveLeases | StartTimers | None = None
 
 
-def check_mirror(operation: Mirror, limits: Limits) -> None:
+def check_standby_write(operation: StandbyWrite, limits: Limits) -> None:
     """Raises Invalid or TooLarge."""
     part = operation.part
     if max(len(operation.key), len(operation.end)) > LONG_KEY_BYTES_MAX:
@@ -101,7 +101,7 @@ def check_mirror(operation: Mirror, limits: Limits) -> None:
             check_key(key)
 
 
-def _check_row(row: MirroredKey, revision: int, limits: Limits) -> None:
+def _check_row(row: CutKey, revision: int, limits: Limits) -> None:
     check_key(row.key)
     if row.value is not None:
         check_value(row.value, limits)

@@ -9,12 +9,20 @@ from kvstore.base.errors import KVError
 from kvstore.base.limits import Limits
 from kvstore.base.time_corrections import Correction, Corrections
 from kvstore.operations import Failure, Put, TimedPut
-from kvstore.operations.mirror import Keys, LeaseKeys, LiveLeases, Mirror, MirroredKey, StartTimers, check_mirror
-from kvstore.server.state import mirror
+from kvstore.operations.standby import (
+    CutKey,
+    Keys,
+    LeaseKeys,
+    LiveLeases,
+    StandbyWrite,
+    StartTimers,
+    check_standby_write,
+)
+from kvstore.server.state import standby
 from kvstore.server.state.command import DecodedWrite, Maintain
 from kvstore.server.state.history import Settings
 from kvstore.server.state.maintenance import RULES_0_5, RULES_0_7, Activate, Checkpoint, CorrectTime
-from kvstore.server.state.mirror import NOT_ACTIVE, ROLE_CHANGED
+from kvstore.server.state.standby import NOT_ACTIVE, ROLE_CHANGED
 from kvstore.server.state.timeline import shifted
 from kvstore.storage.planes import TIMERS
 from tests.server.state.keyspace import Keyspace
@@ -30,9 +38,9 @@ def send(keyspace, epoch, revision=0, changes=None, *, is_whole=False):
     """Follow the shards' answers to the end of the keyspace."""
     start = b""
     while True:
-        rows = [MirroredKey(key, *changes[key]) for key in sorted(changes or ()) if key >= start]
-        operation = Mirror(0, start, b"", epoch, revision, None if changes is None else Keys(rows, is_whole))
-        check_mirror(operation, Limits())
+        rows = [CutKey(key, *changes[key]) for key in sorted(changes or ()) if key >= start]
+        operation = StandbyWrite(0, start, b"", epoch, revision, None if changes is None else Keys(rows, is_whole))
+        check_standby_write(operation, Limits())
         answer = keyspace.do(operation)
         if isinstance(answer, Failure) or answer.revision > revision > 0 or not (start := answer.end):
             return answer
@@ -52,7 +60,7 @@ def disturb(keyspace, rng):
 
 @pytest.mark.parametrize("seed", range(10))
 def test_the_keyspace_equals_the_last_cut(seed, monkeypatch):
-    monkeypatch.setattr(mirror, "EXAMINED_MAX", 3)
+    monkeypatch.setattr(standby, "EXAMINED_MAX", 3)
     rng, keyspace, cut = random.Random(seed), Keyspace(), {}
     for key in rng.sample(KEYS, 10):
         keyspace.do(Put(0, key, b"unarchived"))
@@ -77,18 +85,18 @@ def test_the_keyspace_equals_the_last_cut(seed, monkeypatch):
 def test_a_damaged_request_is_refused_or_applied(seed):
     rng, keyspace, applied = random.Random(seed), Keyspace(), 0
     parts = [
-        Keys([MirroredKey(b"a", b"1", 5, 4, 2, 900), MirroredKey(b"b", b"2", 5, 5, 1, 0, 7), MirroredKey(b"c", None)]),
-        Keys([MirroredKey(b"b", b"3", 6, 5, 2, 0, 8)], is_whole=True),
+        Keys([CutKey(b"a", b"1", 5, 4, 2, 900), CutKey(b"b", b"2", 5, 5, 1, 0, 7), CutKey(b"c", None)]),
+        Keys([CutKey(b"b", b"3", 6, 5, 2, 0, 8)], is_whole=True),
         LeaseKeys([(7, b"b")]),
         LiveLeases([(7, 5_000, "owner")]),
         LiveLeases([]),
         StartTimers(500),
     ]
     for _ in range(1_000):
-        body = bytearray(msgspec.msgpack.encode(Mirror(0, b"", b"", PASSIVE, 9, rng.choice(parts))))
+        body = bytearray(msgspec.msgpack.encode(StandbyWrite(0, b"", b"", PASSIVE, 9, rng.choice(parts))))
         body[rng.randrange(len(body))] = rng.choice((0, 1, 7, 97, 0xC0, rng.randrange(256)))
         try:
-            check_mirror(operation := msgspec.msgpack.decode(body, type=Mirror), Limits())
+            check_standby_write(operation := msgspec.msgpack.decode(body, type=StandbyWrite), Limits())
         except KVError, msgspec.DecodeError, UnicodeDecodeError:
             continue
         if (operation.seq, operation.epoch) == (0, PASSIVE) and operation.revision <= 9:  # others end the run
@@ -128,7 +136,7 @@ def demoted(rules=RULES_0_7):
 
 def start_timers(keyspace, clock_ms):
     for start, end in keyspace.ranges:
-        keyspace.do(Mirror(0, start, end, PASSIVE, 0, StartTimers(clock_ms)))
+        keyspace.do(StandbyWrite(0, start, end, PASSIVE, 0, StartTimers(clock_ms)))
 
 
 @pytest.mark.parametrize("seed", range(5))
@@ -150,13 +158,13 @@ def test_a_half_that_a_merge_makes_active_counts_its_passive_time(active):
     keyspace = demoted()
     keyspace.split(b"m")
     keyspace.stamp += DAY_MS
-    keyspace.do(Mirror(0, active, b"", ACTIVE))
+    keyspace.do(StandbyWrite(0, active, b"", ACTIVE))
     keyspace.merge()
     assert [age_of(keyspace, key) for key in (b"a", b"x")] == [DAY_MS + 7_000, DAY_MS + 1_000]
 
 
 @pytest.mark.parametrize("pause_ms", [0, DAY_MS])
-def test_mirrored_keys_have_the_age_of_the_clock_and_the_time_since_it_was_set(pause_ms):
+def test_copied_keys_have_the_age_of_the_clock_and_the_time_since_it_was_set(pause_ms):
     keyspace = demoted()
     send(keyspace, PASSIVE, 100, {b"a": (b"v", 100, 7, 3, 9 * DAY_MS)}, is_whole=True)
     for clock_ms in (20_000, 50_000):

@@ -1,7 +1,7 @@
 """Makes a shard passive or active, and writes an archive's cuts into a passive one.
 
-Invariant: a passive shard's keys and live leases change only by a Mirror, and by the transactions and large deletes
-           that had begun. So a cut that is taken of it holds every write that it has acknowledged.
+Invariant: a passive shard's keys and live leases change only by a StandbyWrite, and by the transactions and large
+           deletes that had begun. So a cut that is taken of it holds every write that it has acknowledged.
 Invariant: each attempt to apply a cut has a higher revision than the one before. A request that was delayed, or that
            comes from a displaced applier, therefore never undoes a later one.
 Invariant: a passive shard measures no timer. A key's timer holds its deadline on the archive's clock, so one step
@@ -18,7 +18,7 @@ from kvstore.base.limits import KEYSPACE_PREFIX_BYTES, RESTORE_RECORDS_MAX
 from kvstore.base.site import is_passive
 from kvstore.operations import Failure, Mutation, Restore, Restored
 from kvstore.operations.leases import ForgetKeys, home_key
-from kvstore.operations.mirror import Keys, LeaseKeys, LiveLeases, Mirror, MirroredKey, Rows, StartTimers
+from kvstore.operations.standby import CutKey, Keys, LeaseKeys, LiveLeases, Rows, StandbyWrite, StartTimers
 from kvstore.operations.two_phase import TWO_PHASE, Prepare
 from kvstore.server.state.apply import Executor
 from kvstore.server.state.lease_records import HOME_BYTES, SWEEP
@@ -34,15 +34,15 @@ ROLE_CHANGED: Final = Failure(int(Code.CONFLICT), "The cluster has been promoted
 
 
 def is_for_passive(operation: Mutation) -> bool:
-    """Besides a Mirror: the steps of snapshots, sweeps and begun transactions, and recovery's rise of the revision."""
+    """A StandbyWrite, the steps of snapshots, sweeps and begun transactions, and recovery's rise of the revision."""
     if isinstance(operation, Prepare):
         return operation.txn is None
     if type(operation) is Restore:
         return not operation.records
-    return isinstance(operation, (Mirror, ForgetKeys, *TWO_PHASE))
+    return isinstance(operation, (StandbyWrite, ForgetKeys, *TWO_PHASE))
 
 
-def execute_mirror(executor: Executor, operation: Mirror) -> Restored | Failure:
+def execute_standby_write(executor: Executor, operation: StandbyWrite) -> Restored | Failure:
     if operation.epoch < executor.site_epoch:
         return ROLE_CHANGED
     if executor.is_passive and not is_passive(operation.epoch) and executor.rules >= RULES_0_7:
@@ -54,14 +54,14 @@ def execute_mirror(executor: Executor, operation: Mirror) -> Restored | Failure:
         return Restored(executor.revision, operation.key)
     match part:
         case Keys():
-            end = _mirror_keys(executor, part, start, end)
+            end = _copy_keys(executor, part, start, end)
         case LeaseKeys():
             for lease, key in part.rows:
                 if executor.prefix + home_key(lease) < end:
                     executor.leases.expect(lease)
                     executor.leases.enlist(lease, key)
         case LiveLeases():
-            end = _mirror_leases(executor, part, start, end)
+            end = _copy_leases(executor, part, start, end)
         case StartTimers():
             executor.leases.timers.set_age(0)
             if part.clock_ms is not None:
@@ -73,7 +73,7 @@ def execute_mirror(executor: Executor, operation: Mirror) -> Restored | Failure:
     return Restored(executor.revision, end[KEYSPACE_PREFIX_BYTES:] if end.startswith(executor.prefix) else b"")
 
 
-def _mirror_keys(executor: Executor, part: Keys, start: bytes, end: bytes) -> bytes:
+def _copy_keys(executor: Executor, part: Keys, start: bytes, end: bytes) -> bytes:
     """Returns the full key at which it has stopped."""
     if part.is_whole:
         end = _delete_others(executor, {executor.prefix + row.key for row in part.rows}, start, end)
@@ -93,7 +93,7 @@ def _mirror_keys(executor: Executor, part: Keys, start: bytes, end: bytes) -> by
     return end
 
 
-def _place(executor: Executor, rows: list[MirroredKey]) -> None:
+def _place(executor: Executor, rows: list[CutKey]) -> None:
     keys = executor.full_keys([row.key for row in rows])
     executor.place(keys, records_of(rows), [row.deadline_ms for row in rows], {})
 
@@ -115,7 +115,7 @@ def _delete_others(executor: Executor, kept: Container[bytes], start: bytes, end
         start = executor.prefix + following
 
 
-def _mirror_leases(executor: Executor, part: LiveLeases, start: bytes, end: bytes) -> bytes:
+def _copy_leases(executor: Executor, part: LiveLeases, start: bytes, end: bytes) -> bytes:
     """Returns the full key at which it has stopped."""
     pairs, _ = executor.store.scan(LEASE_TIMERS + start, LEASE_TIMERS + end, limit=EXAMINED_MAX, bytes_max=sys.maxsize)
     timers = [key.removeprefix(LEASE_TIMERS) for key, _ in pairs]
@@ -124,8 +124,8 @@ def _mirror_leases(executor: Executor, part: LiveLeases, start: bytes, end: byte
     wanted = {executor.prefix + home_key(row[0]): row for row in part.rows}
     for home in timers:
         if home < end and not home.endswith(SWEEP) and home not in wanted:
-            executor.leases.end_mirrored(home)
+            executor.leases.end_copied(home)
     for home, row in wanted.items():
         if home < end:
-            executor.leases.grant_mirrored(*row)
+            executor.leases.grant_copied(*row)
     return end
