@@ -18,10 +18,10 @@ from jepsen.sim.loop import NumberedTask, Process, VirtualLoop, owner_of
 from jepsen.sim.threads import Threads
 from kvstore.client.dispatch import dispatcher
 from kvstore.client.features import renewer, subscription
-from kvstore.client.network import link, route_keeper
+from kvstore.client.network import link, route_keeper, silence
 
 CANCEL_ROUNDS = 10
-BACKGROUND_MODULES = {module.__name__ for module in (dispatcher, link, renewer, route_keeper, subscription)}
+BACKGROUND_MODULES = {module.__name__ for module in (dispatcher, link, renewer, route_keeper, silence, subscription)}
 
 
 class ProgramProcess(Process):

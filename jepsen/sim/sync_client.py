@@ -24,7 +24,7 @@ from kvstore.client import SyncClient, sync
 from kvstore.client.blocking import blocking_stream, channels, direct
 from kvstore.client.blocking.blocking_stream import BlockingStream
 from kvstore.client.connection import ConnectionLost
-from kvstore.client.network.link import DIAL_SECONDS
+from kvstore.client.network.dialling import DIAL_SECONDS
 from kvstore.wire.framing import HEAD_BYTES, MESSAGE, framed
 from kvstore.wire.stream import Hello, Welcome
 

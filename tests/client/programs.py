@@ -88,7 +88,7 @@ def async_client_after_fork():
         in_child(use)
         in_child(use, ctypes.PyDLL(None).fork)  # without Python's fork hooks
         assert runner.run(kv.get(NAME)) == b"parent"
-        assert all(link.error is None for link in kv._dispatcher.nodes)
+        assert all(link.dials.error is None for link in kv._dispatcher.nodes)
         runner.run(kv.close())
 
 
@@ -113,7 +113,7 @@ def fork_during_async_call():
         in_child(finish)
         loop.run_until_complete(call)
     assert loop.run_until_complete(kv.get_record(NAME)).version == 3
-    assert all(link.error is None for link in kv._dispatcher.nodes)
+    assert all(link.dials.error is None for link in kv._dispatcher.nodes)
     loop.run_until_complete(kv.close())
     loop.close()
 

@@ -4,7 +4,7 @@ import asyncio
 
 from jepsen.sim.loop import simulated
 from kvstore.client import Client
-from kvstore.client.network.link import DIAL_SECONDS, DIAL_SECONDS_MAX
+from kvstore.client.network.dialling import DIAL_SECONDS, DIAL_SECONDS_MAX
 from tests.client.fake_cluster import Cluster
 from tests.client.fake_transport import MemoryConnector
 

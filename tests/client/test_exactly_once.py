@@ -21,7 +21,7 @@ from kvstore.client import Client, Conflict, KVError
 from kvstore.client.dispatch import dispatcher
 from kvstore.client.dispatch.dispatcher import Dispatcher
 from kvstore.client.dispatch.pending import UNSTAMPED, Pending
-from kvstore.client.network.link import Flight
+from kvstore.client.network.flights import Flight
 from kvstore.client.retry import final_error
 from kvstore.operations import Cas, Failure, Put
 from kvstore.server.state.key_groups import is_legal_cut

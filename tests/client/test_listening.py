@@ -186,7 +186,7 @@ async def test_a_member_without_replicas_that_failed_once_is_not_forgotten() -> 
         dispatcher = kv._dispatcher
         assert dispatcher is not None
         (link,) = [link for link in dispatcher.nodes if link.address == "10.0.0.4:7001"]
-        link.failures = 1
+        link.dials.failures = 1
         cluster.lead(2, "n2")
         await use(kv, 3.0)
         assert link in list(dispatcher.nodes)

@@ -10,7 +10,7 @@ from jepsen.sim.loop import simulated
 from kvstore.base.errors import Code
 from kvstore.base.limits import ENTRY_OPERATIONS_MAX, FRAME_COST_MAX, KIB, MIB, Limits
 from kvstore.client import BatchDone, Overloaded, Put
-from kvstore.client.network.link import FLIGHT_BYTES_MAX
+from kvstore.client.network.flights import FLIGHT_BYTES_MAX
 from kvstore.operations import TxnDone, array_length, decode_mutations, decode_reads
 from kvstore.operations.traits import cost
 from kvstore.wire.stream import Mutate

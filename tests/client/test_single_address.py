@@ -14,7 +14,7 @@ from jepsen.sim.loop import simulated
 from kvstore.base.errors import Timeout
 from kvstore.client import Client, Overloaded, Unavailable
 from kvstore.client.dispatch import dispatcher
-from kvstore.client.network.link import DIAL_PATIENCE_SECONDS
+from kvstore.client.network.dialling import DIAL_PATIENCE_SECONDS
 from kvstore.server.router import relay
 from kvstore.server.router.forward import Forwarder
 from kvstore.testing import LocalCluster

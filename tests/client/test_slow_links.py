@@ -9,7 +9,7 @@ from jepsen.sim.loop import simulated
 from kvstore.client import Timeout
 from kvstore.client.connection import WebSocketConnection
 from kvstore.client.features import subscription
-from kvstore.client.network import link
+from kvstore.client.network.silence import PING_SECONDS, SILENCE_SECONDS
 from kvstore.wire.channel import ChannelClosed
 from tests.client.fake_client import client_of
 from tests.client.fake_cluster import Cluster, Peer
@@ -93,7 +93,7 @@ async def test_a_link_that_dies_within_a_message_is_dropped_as_soon_as_any_other
         reading = asyncio.ensure_future(kv.get("a"))
         await asyncio.sleep(10)
         connector.wires[0].rate = 0
-        await asyncio.sleep(link.SILENCE_SECONDS + link.PING_SECONDS)
+        await asyncio.sleep(SILENCE_SECONDS + PING_SECONDS)
         assert connector.wires[0].closed
         assert await reading == LARGE
 

@@ -17,7 +17,8 @@ from kvstore.base.limits import KIB, MIB, STREAM_PROTOCOL, STREAM_REPLY_BYTES_MA
 from kvstore.client import forks
 from kvstore.client.connection import STREAM_PATH, ConnectionLost
 from kvstore.client.credentials import Credentials
-from kvstore.client.network.link import DIAL_SECONDS, PING_SECONDS, SILENCE_SECONDS
+from kvstore.client.network.dialling import DIAL_SECONDS
+from kvstore.client.network.silence import PING_SECONDS, SILENCE_SECONDS
 from kvstore.wire import framing
 from kvstore.wire.framing import HEAD, HEAD_BYTES, MESSAGE, PING, PONG, framed
 from kvstore.wire.stream import Hello, Ping, Pong, Reply, Request, Welcome, decode_replies, encode

@@ -31,8 +31,10 @@ class Channel:
         if (self.welcome.cluster, self.welcome.node) != (known.cluster, known.node):  # behind a load balancer
             self.stream.close()
             raise ConnectionLost("the address led to another node")
-        self.stream.silence_max = link.silence_max
-        self.stream.on_wait = lambda begins: runtime.post(link.begin_wait_aside if begins else link.end_wait_aside)
+        self.stream.silence_max = link.silence.seconds_max
+        self.stream.on_wait = lambda begins: runtime.post(
+            link.begin_wait_aside if begins else link.silence.end_wait_aside
+        )
         self.stream.is_given_up = lambda: link.welcome is not known or not link.is_open
         self.used_at = monotonic()
         self.clock_offset_ms = self.welcome.stamp - self.used_at * 1000

@@ -26,7 +26,8 @@ from kvstore.client.connection import ConnectionLost
 from kvstore.client.credentials import Credentials
 from kvstore.client.dispatch.pending import MUTATION, Pending
 from kvstore.client.dispatch.submitter import Submitter
-from kvstore.client.network.link import Flight, Link, timeout_ms
+from kvstore.client.network.flights import Flight
+from kvstore.client.network.link import Link
 from kvstore.operations import Failure, Found, Get, Mutation, encode
 from kvstore.wire.stream import LINEARIZABLE, Gets, Mutate, Refused, Results
 
@@ -98,7 +99,7 @@ class DirectSubmitter:
         if len(encoded) > OPERATION_BYTES_MAX:
             return None
         stamp = int(now * 1000 + self._clock_offsets_ms.get(route.id, channel.clock_offset_ms))
-        limit = timeout_ms(seconds, channel.link.deadline_ms_max)
+        limit = channel.link.limits.timeout_ms(seconds)
         return Mutate(number, route.id, route.version, limit, self._session, number, stamp, encoded, route.keyspace)
 
     def _attempt(
@@ -164,7 +165,7 @@ class DirectSubmitter:
             if isinstance(outcome, ConnectionLost):
                 pending.attempts, pending.uncertain = 1, pending.mode == MUTATION
                 pending.error = Unavailable(f"{link.address}: {outcome}")
-            if isinstance(outcome, Unresponsive) and not link.flights:
+            if isinstance(outcome, Unresponsive) and not link.flights.by_id:
                 link.drop(str(outcome))  # or the retry would wait for the same node again
             if seconds > 0:
                 dispatcher.batcher.others.append(pending)

@@ -87,6 +87,10 @@ class Held:
             del self._in_flight[key]
         return self.waiting.pop(key, None)
 
+    def release(self, key: Key) -> list[Pending]:
+        """Remove and return the key's operations, regardless of frames in flight."""
+        return self.waiting.pop(key, [])
+
     def take(self) -> list[Pending]:
         """Remove and return all held operations."""
         taken = [pending for pendings in self.waiting.values() for pending in pendings]

@@ -88,6 +88,21 @@ class Window:
         margin = max(MARGIN_SECONDS_MIN, MARGIN_ROUND_TRIPS * self._slowest)
         return pending.deadline - now < min(margin, now - pending.queued_at)
 
+    def reset(self) -> list[Pending]:
+        """Forget the frames in flight, and return the waiting operations."""
+        self.used = 0
+        return self.replace()
+
+    def on_sent(self, cost: int) -> None:
+        self.used += cost
+
+    def on_back(self, cost: int) -> None:
+        """A frame has ended, with or without an answer."""
+        self.used -= cost
+
+    def end_pause(self) -> None:
+        self.paused = False
+
     def on_answered(self, cost: int, sent_at: float, now: float) -> None:
         self.limit = min(WINDOW_MAX, self.limit + cost * GROWTH)
         self._slowest = max(now - sent_at, self._slowest * DECAY_PER_SECOND ** (now - self._answered_at))

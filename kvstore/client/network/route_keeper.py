@@ -135,10 +135,10 @@ class RouteKeeper:
             return any(route is not None and route.leader not in (None, quiet.node) for route in map(routes.get, led))
 
         for link in self._nodes.to_ask():
-            if led and quiet.is_quiet and link is not quiet and await link.wait_open(STAGGER_SECONDS):
+            if led and quiet.silence.is_quiet and link is not quiet and await link.wait_open(STAGGER_SECONDS):
                 with suppress(KVError, TimeoutError):
-                    await self._follow(link, until=lambda: has_moved() or not quiet.is_quiet)
-            if quiet.is_quiet and has_moved():
+                    await self._follow(link, until=lambda: has_moved() or not quiet.silence.is_quiet)
+            if quiet.silence.is_quiet and has_moved():
                 quiet.drop("it does not answer, and another node has taken over")
 
     async def _follow(self, link: Link, *, until: Callable[[], bool]) -> None:
@@ -161,7 +161,7 @@ class RouteKeeper:
     async def _listen(self) -> None:
         """Poll while the client is in use. A watch counts: it must know the current nodes when its own one fails."""
         try:
-            while self.used or any(link.serves_watches for link in self._nodes):
+            while self.used or any(link.watches.any_active for link in self._nodes):
                 self.used = False
                 await asyncio.sleep(max(LISTEN_PAUSE_SECONDS, await self._listen_once()))
         finally:
@@ -181,7 +181,7 @@ class RouteKeeper:
                 LISTEN_SECONDS + ASK_SECONDS, version=version, wait_ms=int(LISTEN_SECONDS * 1_000)
             )
         except TimeoutError:
-            if not link.serves_watches:  # otherwise pings show that the node is only slow
+            if not link.watches.any_active:  # otherwise pings show that the node is only slow
                 link.drop(f"no answer within {LISTEN_SECONDS + ASK_SECONDS:.0f} s")
             return 0.0
         except KVError as error:
