@@ -112,7 +112,7 @@ async def _frozen_cluster(folder: Path, checkout: Path, shards: int) -> AsyncIte
         caller = await stack.enter_async_context(_caller(cluster, variables))
         await stack.enter_async_context(cluster)
         if not probes.keys() >= set(clusters.pids(cluster)):
-            raise MeterError("a node has started without creating a HostDriver: update benchmarks/cost/node.py")
+            raise MeterError("a node has started without creating a MultiRaft: update benchmarks/cost/node.py")
         await _shape(cluster, shards)
         await cluster.disconnect()
         async with asyncio.timeout(START_SECONDS_MAX):

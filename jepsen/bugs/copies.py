@@ -9,7 +9,7 @@ _SMALL = {"nodes": 3, "shards": 1, "loss": 0.0, "clients": 3, "rate": 15.0, "fau
 _DISTANT = {**_SMALL, "latency_seconds": (0.01, 0.03)}
 """Replicas that cannot agree exchange messages as fast as the network allows, which makes a run slow."""
 _ONLY_ELECTIONS = Constant("jepsen.sim.faults.rollbacks:CHANGES", (Transfer,))
-_REPORT = "kvstore.server.multiraft.core:HostCore.on_contradicted"
+_REPORT = "kvstore.server.multiraft.core:MultiRaftCore.on_contradicted"
 _CONTRADICTED = "replica.report_divergence(evidence)\n    self._contradicted.add(replica.group)"
 _ROLLBACK = Store("register", ("rollback-all",), _DISTANT, (_ONLY_ELECTIONS,))
 

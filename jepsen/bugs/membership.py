@@ -7,7 +7,7 @@ _HASTY = {"flush_ms": 300, "tick_ms": 20, "heartbeat_ms": 40, "election_ms": 300
 """Destroys removed replicas quickly."""
 _LATE_DUPLICATES = (
     Edit(
-        "kvstore.server.multiraft.driver:HostDriver.on_messages",
+        "kvstore.server.multiraft.driver:MultiRaft.on_messages",
         "core = self.core",
         "core = self.core\n"
         "    if type(messages) is list:\n"
@@ -25,7 +25,7 @@ BUGS = (
         seen="TiKV #1262, #10533",
         patches=(
             Edit(
-                "kvstore.server.multiraft.core:HostCore._on_stranger",
+                "kvstore.server.multiraft.core:MultiRaftCore._on_stranger",
                 "self.tombstones.get(envelope.group, 0) >= envelope.message.to_id",
                 "False",
             ),

@@ -113,7 +113,7 @@ def _hide_outage(cluster: SimCluster, seconds: float) -> None:
     skipped_ms = math.ceil(seconds * 1_000)
     for machine in cluster.machines.values():
         if machine.node is not None:
-            machine.node.host.core.upkeep._ticked_ms = None
+            machine.node.multiraft.core.upkeep._ticked_ms = None
     for _, replica in cluster.replicas():
         if replica.state is not None and (heard := replica.lease_clock._heard) is not None:
             replica.lease_clock._heard = heard[0] + skipped_ms, heard[1]

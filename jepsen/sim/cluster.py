@@ -384,7 +384,7 @@ class SimCluster:
         best, found = 0, None
         for name, machine in self.machines.items():
             if machine.serves and machine.node is not None:
-                replica = machine.node.host.core.replicas.get(shard)
+                replica = machine.node.multiraft.core.replicas.get(shard)
                 if replica is not None and replica.is_leader and replica.raw.term > best:
                     best, found = replica.raw.term, name
         return found
@@ -394,7 +394,7 @@ class SimCluster:
         shards: dict[int, str] = {}
         for machine in self.machines.values():
             if machine.serves and machine.node is not None:
-                for shard in machine.node.host.core.replicas:
+                for shard in machine.node.multiraft.core.replicas:
                     if shard != META_SHARD and (leader := self.leader(shard)) is not None:
                         shards[shard] = leader
         return dict(sorted(shards.items()))
@@ -405,7 +405,7 @@ class SimCluster:
             (name, replica)
             for name, machine in self.machines.items()
             if machine.serves and machine.node is not None
-            for replica in machine.node.host.core.replicas.values()
+            for replica in machine.node.multiraft.core.replicas.values()
         ]
 
     async def administer(self, name: str, work: Coroutine[Any, Any, Any]) -> str:

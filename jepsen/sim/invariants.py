@@ -28,7 +28,7 @@ from jepsen.sim.ranges import Broken, Ranges
 from jepsen.sim.verdicts import Stragglers
 from kvstore.base.errors import DamagedRecord
 from kvstore.base.limits import CLIENT_FRAMES_MAX, PENDING_READS_MAX, STAGED_BYTES_MAX, UNCOMMITTED_BYTES_MAX
-from kvstore.server.multiraft.driver import HostDriver
+from kvstore.server.multiraft.driver import MultiRaft
 from kvstore.server.replica.replica import Replica
 from kvstore.server.state.session import encode_session
 from kvstore.storage import records
@@ -106,7 +106,7 @@ class InvariantChecker:
                 self._note(error)
             return self._broken is None
 
-        _Looker(node.host, look).set_result(None)
+        _Looker(node.multiraft, look).set_result(None)
 
     async def _periodically(self, name: str, node: SimNode) -> None:
         """Compare records and sessions of the replicas that have changed."""
@@ -114,7 +114,7 @@ class InvariantChecker:
         while self._broken is None and not node.stopping:
             if why := _miscounted_backlog(node):
                 self._note(Broken("bounds", f"{why} on {name}"))
-            for replica in () if self._suspended else list(node.host.core.replicas.values()):
+            for replica in () if self._suspended else list(node.multiraft.core.replicas.values()):
                 state = replica.state
                 if state is not None and looked.get(replica) != state.applied_index and not replica.failed:
                     looked[replica] = state.applied_index
@@ -130,14 +130,14 @@ class InvariantChecker:
             await asyncio.sleep(LOOK_SECONDS)
 
     def _look(self, name: str, node: SimNode) -> None:
-        core, machine = node.host.core, self._cluster.machines[name]
+        core, machine = node.multiraft.core, self._cluster.machines[name]
         if node.metrics.consistency_mismatches > self._mismatches.get(node, 0):
             raise Broken("consistency", f"{name} found different hashes: {node.admin.consistency.findings()}")
         for group, buried in core.tombstones.items():
             place = node.net.node, machine.rollbacks, group
             if buried > self._buried.get(place, 0) and self._is_durable(name, group, buried):
                 self._buried[place] = buried
-        if findings := node.host.environment.disk_health.findings:
+        if findings := node.multiraft.environment.disk_health.findings:
             machine.reported = machine.reported or findings[0].detail
         ranges_changed = False
         for replica in core.replicas.values():
@@ -235,11 +235,11 @@ class InvariantChecker:
 
 
 class _Looker:
-    """Poses as a future waiting for the host's next iteration, so that checks run inline without an extra callback."""
+    """Poses as a future waiting for MultiRaft's next iteration, so that checks run inline without an extra callback."""
 
-    def __init__(self, host: HostDriver, look: Callable[[], bool]) -> None:
+    def __init__(self, multiraft: MultiRaft, look: Callable[[], bool]) -> None:
         """`look` returns whether to keep checking."""
-        self._host = host
+        self._multiraft = multiraft
         self._look = look
 
     def done(self) -> bool:
@@ -247,7 +247,7 @@ class _Looker:
 
     def set_result(self, _: None) -> None:
         if self._look():
-            self._host._watchers.append(cast("asyncio.Future[None]", self))
+            self._multiraft._watchers.append(cast("asyncio.Future[None]", self))
 
 
 def contents(cluster: SimCluster) -> dict[int, dict[str, tuple[int, str]]]:
@@ -265,12 +265,12 @@ def contents(cluster: SimCluster) -> dict[int, dict[str, tuple[int, str]]]:
 def _miscounted_backlog(node: SimNode) -> str | None:
     """Cost that is never released would refuse writes forever."""
     total = 0
-    for replica in node.host.core.replicas.values():
+    for replica in node.multiraft.core.replicas.values():
         proposals = replica.proposals
         if proposals.backlog.cost and not proposals.staged and not proposals.proposed:
             return f"shard {replica.group} has no requests but a backlog of {proposals.backlog.cost}"
         total += proposals.backlog.charge if proposals.backlog.keyspace >= 0 else 0
-    counted = node.host.environment.memory.writes.used
+    counted = node.multiraft.environment.memory.writes.used
     return None if counted == total else f"the node's backlog is {counted} but its shards have {total}"
 
 
@@ -283,7 +283,7 @@ def _digest(node: SimNode, replica: Replica, *, history: bool) -> str:
         ranges += [block_bounds(*blocks) for blocks in state.history.blocks()]
     digest = hashlib.sha256()
     for bounds in ranges:
-        found, more = node.host.environment.state_store.scan(*bounds, limit=SCAN_KEYS, bytes_max=SCAN_BYTES)
+        found, more = node.multiraft.environment.state_store.scan(*bounds, limit=SCAN_KEYS, bytes_max=SCAN_BYTES)
         assert not more
         digest.update(msgspec.msgpack.encode(found))
     for session_id, session in sorted(_sessions(replica)):

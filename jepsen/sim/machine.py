@@ -20,7 +20,7 @@ LIVES_PER_BOOT = 5  # so that most starts know how long the node was down, and s
 
 
 class Machine:
-    """The host of one node."""
+    """The machine of one node."""
 
     def __init__(self, name: str, address: str, chance: Chance, clock: SimClock, *, joins: bool) -> None:
         """`joins`: the node joins an existing cluster instead of bootstrapping it."""

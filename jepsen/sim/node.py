@@ -33,7 +33,7 @@ from kvstore.server.config.node import NodeConfig
 from kvstore.server.gossip.push_pull import FullState, PushPull, StateExchanger
 from kvstore.server.gossip.resolver import Target
 from kvstore.server.meta.replacement import Membership
-from kvstore.server.multiraft.driver import HostDriver
+from kvstore.server.multiraft.driver import MultiRaft
 from kvstore.server.replica.environment import Environment
 from kvstore.server.router.forward import Forwarder
 from kvstore.server.transport.connection import LinkStats
@@ -107,7 +107,7 @@ class SimNode(Node):
         self.transport: SimTransport | None = None
 
     def on_fatal(self, error: BaseException) -> None:
-        """The host's guard passes damage on to the loop after reporting it here. The run judges the report."""
+        """MultiRaft's guard passes damage on to the loop after reporting it here. The run judges the report."""
         if isinstance(error, FileDamaged) and isinstance(loop := asyncio.get_running_loop(), VirtualLoop):
             loop.excused.append(error)
         super().on_fatal(error)
@@ -173,7 +173,7 @@ class SimNode(Node):
         return self.transport
 
     def make_server(self) -> SimServer:
-        memory = self.host.environment.memory
+        memory = self.multiraft.environment.memory
         self._server = SimServer(
             self._network, self.net, self.config, self.clock, self.metrics, memory, founding_state=self.founding_state
         )
@@ -186,7 +186,7 @@ class SimNode(Node):
         self,
         identity: NodeIdentity,
         environment: Environment,
-        host: HostDriver,
+        multiraft: MultiRaft,
         transport: SimTransport,
         endpoint: SimEndpoint,
     ) -> NodeGossip:
@@ -196,7 +196,7 @@ class SimNode(Node):
             assert self._server is not None
             return SimPushPull(mine, exchanger, secrets, self._network, self._server)
 
-        return NodeGossip(identity, environment, host, transport, endpoint, self.seeded(), push_pull=make)
+        return NodeGossip(identity, environment, multiraft, transport, endpoint, self.seeded(), push_pull=make)
 
     def make_forwarder(self) -> Forwarder:
         return SimForwarder(self._network, self.net, self.config.timeout_scale)

@@ -11,7 +11,7 @@ Read first: node (`Node._start` lists the stages), then components (the I/O that
 
 The subpackage supervisor/ runs several nodes as one host, each in a process of its own.
 
-Invariant: no Raft group runs before `identity.cluster` is durable, and nothing is sent to a peer before
+Invariant: no Raft group runs before `identity.cluster` is durable, and no Raft message or gossip is sent before
            `identity.boots` is, which orders the processes that have used the directory.
 Invariant: the checks that ask other nodes pass before the directory's format is raised, a group runs or gossip is sent.
 Invariant: components stop in the reverse order of their start, also after a failed start. A kill at any point is as

@@ -5,7 +5,7 @@ from typing import TYPE_CHECKING, Protocol
 
 from kvstore.base.clock import Clock
 from kvstore.server.metrics import Metrics
-from kvstore.server.multiraft.driver import HostDriver
+from kvstore.server.multiraft.driver import MultiRaft
 from kvstore.server.resources.memory import Memory
 from kvstore.server.transport.connection import LinkStats
 from kvstore.storage.log.store import EnvLogStore
@@ -20,9 +20,11 @@ class Links(Protocol):
     def queued_bytes(self, node: str) -> int: ...
 
 
-def add_byte_gauges(metrics: Metrics, host: HostDriver, links: Links, log: EnvLogStore, state: EnvStateStore) -> None:
-    replicas = host.core.replicas
-    _add_pool_gauges(metrics, host.environment.memory)
+def add_byte_gauges(
+    metrics: Metrics, multiraft: MultiRaft, links: Links, log: EnvLogStore, state: EnvStateStore
+) -> None:
+    replicas = multiraft.core.replicas
+    _add_pool_gauges(metrics, multiraft.environment.memory)
     metrics.add_gauge(
         "kvstore_queue_bytes",
         lambda: {

@@ -22,7 +22,7 @@ from kvstore.server.config.security import required_by
 from kvstore.server.meta.bootstrap import Founding, founding_shards
 from kvstore.server.meta.first_start import founding_obstacle, refuse_older_copy, remember_identity, remember_start
 from kvstore.server.meta.replacement import Membership, request_replacement
-from kvstore.server.multiraft.driver import HostDriver
+from kvstore.server.multiraft.driver import MultiRaft
 from kvstore.storage.directory import FORMAT, FORMAT_VERSION, MEMBER
 from kvstore.storage.errors import DirectoryLost
 from kvstore.storage.protocol import NodeIdentity
@@ -67,7 +67,7 @@ class StoredIdentity:
             refuse_older_copy(config, identity)
         self._store(msgspec.structs.replace(identity, boots=identity.boots + 1))
 
-    async def bootstrap_or_join(self, host: HostDriver, peers: PeerClient, rng: random.Random) -> None:
+    async def bootstrap_or_join(self, multiraft: MultiRaft, peers: PeerClient, rng: random.Random) -> None:
         """Bootstrap or join the cluster, and write the initial state of this node's first shards."""
         if self._saved is None:
             self._founding = Founding(self._config, self.current, peers, rng)
@@ -79,7 +79,7 @@ class StoredIdentity:
             if descriptor.replica_on(identity.node) is None:
                 continue
             written: asyncio.Future[None] = loop.create_future()
-            host.lifecycle.found(descriptor, conf_state, done=partial(_wake, written))
+            multiraft.lifecycle.found(descriptor, conf_state, done=partial(_wake, written))
             await written
         remember_identity(self._config.first_start_file, identity)
         self._store(identity)

@@ -25,7 +25,7 @@ from kvstore.node.own_membership import OwnMembership
 from kvstore.server.admin.node_admin import NodeAdmin
 from kvstore.server.admin.peers import calls
 from kvstore.server.meta.member_status import Gossip
-from kvstore.server.multiraft.core import HostCore
+from kvstore.server.multiraft.core import MultiRaftCore
 from kvstore.server.transport.quiet_log import QuietLog
 from kvstore.storage.directory import MEMBER
 from kvstore.storage.errors import FilesDiverged
@@ -45,7 +45,7 @@ class ReplacementUpkeep:
     """
 
     def __init__(
-        self, own: OwnMembership, store: MemberStore, admin: NodeAdmin, gossip: Gossip, core: HostCore
+        self, own: OwnMembership, store: MemberStore, admin: NodeAdmin, gossip: Gossip, core: MultiRaftCore
     ) -> None:
         self._own = own
         self._store = store

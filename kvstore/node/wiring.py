@@ -28,7 +28,7 @@ from kvstore.server.state.past_scan import limit_overlays
 
 @dataclass(frozen=True, slots=True)
 class NodeEvents:
-    """Implements `HostObserver` and `GossipObserver`."""
+    """Implements `MultiRaftObserver` and `GossipObserver`."""
 
     gossip: NodeGossip
     shard_map: ShardMap

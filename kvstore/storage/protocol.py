@@ -103,10 +103,10 @@ class GroupLog(LogReader, Protocol):
     """One group's log. Entries are readable as soon as they are submitted (cached), durable or not."""
 
     identity: ReplicaIdentity
-    conf_state: ConfState  # set by the host from the state store before the Raft core is made
+    conf_state: ConfState  # set by MultiRaft from the state store before the Raft core is made
 
     def set_snapshot(self, snapshot: SnapshotMeta | None) -> None:
-        """Set the value that `snapshot` returns: the position of the flushed state, which the host can send."""
+        """Set the value that `snapshot` returns: the position of the flushed state, which MultiRaft can send."""
 
     def bytes_behind(self, index: int) -> int:
         """Estimate the bytes that compacting up to and including `index` would free."""

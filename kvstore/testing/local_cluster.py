@@ -245,7 +245,7 @@ class LocalCluster:
 
     def _is_cut_off(self, name: str, shard: int) -> bool:
         """Whether the node is paused, or separated from half of the shard's running replicas."""
-        holders = [other for other, node in self.nodes.items() if shard in node.host.core.replicas]
+        holders = [other for other, node in self.nodes.items() if shard in node.multiraft.core.replicas]
         return name in self._pauses or 2 * sum(self._links.separates(name, other) for other in holders) >= len(holders)
 
     # -- waiting ---------------------------------------------------------------------------------------------------
@@ -268,9 +268,9 @@ class LocalCluster:
         async def led() -> bool:
             nonlocal found
             leading = [
-                (node.host.core.replicas[shard].raw.term, name)
+                (node.multiraft.core.replicas[shard].raw.term, name)
                 for name, node in self.nodes.items()
-                if node.host.leads(shard) and not self._is_cut_off(name, shard)
+                if node.multiraft.leads(shard) and not self._is_cut_off(name, shard)
             ]
             found = max(leading)[1] if leading else ""
             return bool(found)

@@ -218,13 +218,13 @@ async def test_a_store_that_does_nothing_fails_the_load(name):
 
 PLANTED = """
 
-def planted(*arguments, original=HostDriver.on_messages):
+def planted(*arguments, original=MultiRaft.on_messages):
     for _ in range(5_000):
         pass
     original(*arguments)
 
 
-HostDriver.on_messages = planted
+MultiRaft.on_messages = planted
 """
 
 

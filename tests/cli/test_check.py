@@ -11,7 +11,7 @@ from tests.cli.conftest import Kvctl, endpoints_of, on_loop, three_nodes
 
 async def diverge_a_follower(cluster: LocalCluster) -> str:
     name = min(cluster.nodes.keys() - {await cluster.leader()})
-    cluster.nodes[name].host.environment.state_store.put(keyspace_prefix(1) + b"stray", Record(b"v", 1, 1, 1))
+    cluster.nodes[name].multiraft.environment.state_store.put(keyspace_prefix(1) + b"stray", Record(b"v", 1, 1, 1))
     return name
 
 

@@ -145,7 +145,7 @@ def test_nodes_come_and_go_and_three_replicas_are_kept() -> None:
 
 async def has_three(running: LocalCluster, without: str) -> bool:
     """Whether shard 2's leader reports three voters, none on `without`, and no operator is running."""
-    leading = [node for name, node in running.nodes.items() if name != without and node.host.leads(2)]
+    leading = [node for name, node in running.nodes.items() if name != without and node.multiraft.leads(2)]
     if not leading:
         return False
     (shard,) = [row for row in leading[0].admin.shards() if row["id"] == 2]

@@ -200,11 +200,11 @@ def others(node):
 @pytest.mark.medium
 async def test_members_and_top_show_the_reasons_of_a_node_that_is_no_peer(monkeypatch):
     async with LocalCluster(nodes=2, labels={"host": "rack7"}, **QUICK) as cluster:
-        ctl, sick = Kvctl(cluster.address("n1")), cluster.nodes["n2"].host
+        ctl, sick = Kvctl(cluster.address("n1")), cluster.nodes["n2"].multiraft
         monkeypatch.setattr(sick.health, "_send", lambda *_: None)
         monkeypatch.setattr(sick.health, "_wrong_clock", lambda: "its clock is 9.0 s behind the majority's")
         await until(lambda: sick.environment.health.record.reasons)
-        cluster.nodes["n1"].host.environment.health.peers.clear()
+        cluster.nodes["n1"].multiraft.environment.health.peers.clear()
         members = (await asyncio.to_thread(ctl, "members")).output
         listed = msgspec.json.decode((await asyncio.to_thread(ctl, "members", "-o", "json")).stdout)
         top = (await asyncio.to_thread(ctl, "top", "--once")).stdout

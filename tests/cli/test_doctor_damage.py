@@ -136,7 +136,7 @@ def test_the_scrub(scrub, expected):
 @pytest.mark.slow
 def test_the_command_reports_another_nodes_damage():
     async def record(cluster):
-        cluster.nodes["n3"].host.environment.disk_health.add(STATE_FILE, 2, "key \x1b[31m", Repair.REBUILT)
+        cluster.nodes["n3"].multiraft.environment.disk_health.add(STATE_FILE, 2, "key \x1b[31m", Repair.REBUILT)
 
     with three_nodes() as cluster:
         on_loop(cluster, record)
@@ -150,10 +150,10 @@ def test_status_is_not_healthy_until_the_repair():
     """A rolling upgrade waits for it before it stops the next node."""
 
     async def find(cluster):
-        cluster.nodes["n3"].host.environment.disk_health.add(STATE_FILE, 2, "a record", Repair.WAITING)
+        cluster.nodes["n3"].multiraft.environment.disk_health.add(STATE_FILE, 2, "a record", Repair.WAITING)
 
     async def repair(cluster):
-        health = cluster.nodes["n3"].host.environment.disk_health
+        health = cluster.nodes["n3"].multiraft.environment.disk_health
         health.advance(health.findings[0], Repair.REBUILT)
 
     with three_nodes() as cluster:

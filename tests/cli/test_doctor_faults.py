@@ -74,16 +74,16 @@ def test_disk_clock_broken_replica_and_a_mix_of_versions(own: ThreadedCluster, m
         await cluster.stop("n3")
         await cluster.start("n3")
         free["n2"] = 0.01
-        environment = cluster.nodes["n1"].host.environment  # the node that kvctl queries
+        environment = cluster.nodes["n1"].multiraft.environment  # the node that kvctl queries
         clocks.append(environment.clock)
         environment.clock = Ahead()
-        broken = cluster.nodes["n3"].host
+        broken = cluster.nodes["n3"].multiraft
         broken.core.replicas[2].fail("stopped by a test")
         broken.mark(broken.core.replicas[2])
 
     async def heal(cluster: LocalCluster) -> None:
         free.clear()
-        cluster.nodes["n1"].host.environment.clock = clocks.pop()
+        cluster.nodes["n1"].multiraft.environment.clock = clocks.pop()
         await cluster.stop("n3")
         await cluster.start("n3")
 

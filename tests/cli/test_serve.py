@@ -124,7 +124,7 @@ class FakeNode:
         self.fatal = asyncio.get_running_loop().create_future()
         self.on_fatal = self.fatal.set_result
         self.metrics = kvstore.node.node.Metrics(node="n1")
-        self.host = SimpleNamespace(environment=SimpleNamespace(memory=Memory()))
+        self.multiraft = SimpleNamespace(environment=SimpleNamespace(memory=Memory()))
     async def start(self):
         if sys.argv[1] == "fatal":
             asyncio.get_running_loop().call_later(0.01, self.fatal.set_result, OSError("fsync failed"))

@@ -72,7 +72,7 @@ def reported(ctl):
 
 
 async def all_replicas_know_the_time(cluster):
-    return all(node.host.core.replicas[DEFAULT_SHARD].stamps.is_bounded for node in cluster.nodes.values())
+    return all(node.multiraft.core.replicas[DEFAULT_SHARD].stamps.is_bounded for node in cluster.nodes.values())
 
 
 def error_ms(ctl):

@@ -25,11 +25,11 @@ async def cluster() -> AsyncIterator[LocalCluster]:
 
 async def _flushed(cluster: LocalCluster, *names: str) -> None:
     """Wait until these nodes have flushed all currently committed entries to their state files."""
-    target = cluster.nodes[await cluster.leader()].host.core.replicas[2].raw.commit
+    target = cluster.nodes[await cluster.leader()].multiraft.core.replicas[2].raw.commit
 
     async def all_flushed() -> bool:
         for name in names:
-            image = cluster.nodes[name].host.environment.state_store.shards().get(2)
+            image = cluster.nodes[name].multiraft.environment.state_store.shards().get(2)
             if image is None or image.applied_index < target:
                 return False
         return True
@@ -44,7 +44,7 @@ async def _lead(cluster: LocalCluster, name: str) -> None:
 
 async def _sound(cluster: LocalCluster, name: str) -> None:
     async def sound() -> bool:
-        replica = cluster.nodes[name].host.core.replicas.get(2)
+        replica = cluster.nodes[name].multiraft.core.replicas.get(2)
         return (
             replica is not None
             and not replica.failed
@@ -101,7 +101,7 @@ async def test_damaged_session_stops_and_heals_one_replica(cluster: LocalCluster
         written = {b"key-%03d" % n: b"v" * 50 for n in range(50)}
         await kv.put_many(written)
         await _flushed(cluster, "n1", "n2", "n3")
-        store = cluster.nodes["n3"].host.environment.state_store
+        store = cluster.nodes["n3"].multiraft.environment.state_store
         ((_, answers),) = store.sessions(2).items()
         await cluster.kill("n3")
         flip(cluster.folder / "n3" / "state", answers)
@@ -132,10 +132,10 @@ async def test_crash_in_the_middle_of_a_rebuild(cluster: LocalCluster, monkeypat
                 await began.wait()
             await cluster.kill("n3")
         node = await cluster.start("n3")
-        assert node.host.core.replicas[2].raw.barred
+        assert node.multiraft.core.replicas[2].raw.barred
 
         async def repaired() -> bool:
-            return [one.repair for one in node.host.environment.disk_health.findings] == ["rebuilt"]
+            return [one.repair for one in node.multiraft.environment.disk_health.findings] == ["rebuilt"]
 
         await cluster.until(repaired)
         assert node.metrics.snapshots_installed == 1

@@ -74,11 +74,11 @@ async def _leave_behind(cluster: LocalCluster, kv: Client) -> str:
     await cluster.kill(behind)
     for part in range(4):
         await kv.put_many({b"key-%d-%03d" % (part, n): VALUE for n in range(KEYS // 4)})
-    last = max(node.host.core.replicas[2].raw.last_index for node in cluster.nodes.values())
+    last = max(node.multiraft.core.replicas[2].raw.last_index for node in cluster.nodes.values())
 
     async def compacted() -> bool:
         await kv.put(b"more", VALUE * 10)
-        return all(node.host.core.replicas[2].log.first_index() > last for node in cluster.nodes.values())
+        return all(node.multiraft.core.replicas[2].log.first_index() > last for node in cluster.nodes.values())
 
     await cluster.until(compacted)
     return behind
@@ -86,10 +86,10 @@ async def _leave_behind(cluster: LocalCluster, kv: Client) -> str:
 
 async def _caught_up(cluster: LocalCluster, name: str) -> None:
     """Wait until the node has applied all currently committed entries and is allowed to vote."""
-    target = cluster.nodes[await cluster.leader()].host.core.replicas[2].raw.commit
+    target = cluster.nodes[await cluster.leader()].multiraft.core.replicas[2].raw.commit
 
     async def level() -> bool:
-        own = cluster.nodes[name].host.core.replicas.get(2)
+        own = cluster.nodes[name].multiraft.core.replicas.get(2)
         return (
             own is not None
             and own.state is not None
@@ -161,10 +161,10 @@ async def test_receiver_killed_in_the_middle_is_healed_after_its_start(
         with caplog.at_level(logging.WARNING):
             node = await cluster.start(behind)
         assert any("installation was interrupted" in record.getMessage() for record in caplog.records)
-        assert node.host.core.replicas[2].raw.barred
+        assert node.multiraft.core.replicas[2].raw.barred
         await _caught_up(cluster, behind)
         assert node.metrics.snapshots_installed == 1
-        assert not node.host.core.replicas[2].raw.barred
+        assert not node.multiraft.core.replicas[2].raw.barred
         await kv.put(b"after", b"1")
         await _check_on(cluster, behind, kv)
 
@@ -182,7 +182,7 @@ async def test_leader_killed_in_the_middle_is_replaced_as_the_sender(cluster: Lo
         await cluster.start(killed)
 
         async def led() -> bool:
-            return cluster.nodes[stay].host.core.replicas[2].raw.leader_id != 0
+            return cluster.nodes[stay].multiraft.core.replicas[2].raw.leader_id != 0
 
         await cluster.until(led)
         await kv.put(b"after", b"1")
@@ -194,7 +194,7 @@ async def test_leader_killed_in_the_middle_is_replaced_as_the_sender(cluster: Lo
 
 async def _half_installed(cluster: LocalCluster, name: str, gate: Gate) -> None:
     async def half() -> bool:
-        incoming = cluster.nodes[name].host.snapshots.incoming.get(2)
+        incoming = cluster.nodes[name].multiraft.snapshots.incoming.get(2)
         return gate.reached.is_set() and incoming is not None and incoming.next_chunk == 4
 
     await cluster.until(half)

@@ -67,13 +67,13 @@ def emptied(page):
 
 async def is_flushed(local, shard):
     """Whether every replica of the shard has flushed all that is committed. Asks the others to."""
-    replicas = [(node, node.host.core.replicas.get(shard)) for node in local.nodes.values()]
+    replicas = [(node, node.multiraft.core.replicas.get(shard)) for node in local.nodes.values()]
     commit = max(replica.raw.commit for _, replica in replicas if replica)
     behind = False
     for node, replica in replicas:
-        store = node.host.environment.state_store
+        store = node.multiraft.environment.state_store
         if replica and (store.flushing or shard not in store.shards() or store.shards()[shard].applied_index < commit):
-            node.host.environment.flush_wanted = behind = True
+            node.multiraft.environment.flush_wanted = behind = True
     return not behind
 
 
@@ -87,7 +87,7 @@ class Damage:
     def __init__(self, cluster, name, shard, text):
         flush(cluster, shard)
         self._cluster, self._name, self._shard = cluster, name, shard
-        self._damaged = cluster.nodes[name].host.core.replicas[shard]
+        self._damaged = cluster.nodes[name].multiraft.core.replicas[shard]
         flip(cluster.folder / name, text)
 
     def __enter__(self):
@@ -99,7 +99,7 @@ class Damage:
             assert not any(node.fatal.done() for node in self._cluster.nodes.values())
 
     def _is_rebuilt(self):
-        replica = self._cluster.nodes[self._name].host.core.replicas.get(self._shard)
+        replica = self._cluster.nodes[self._name].multiraft.core.replicas.get(self._shard)
         if replica is None or replica is self._damaged:
             return False
         return replica.state is not None and not (replica.failed or replica.installing or replica.healing.damaged)

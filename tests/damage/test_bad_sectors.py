@@ -31,7 +31,7 @@ def fail_reads(patch, path, pages=None):
 
 
 def findings(cluster, name):
-    return [(one.file, one.repair) for one in cluster.nodes[name].host.environment.disk_health.findings]
+    return [(one.file, one.repair) for one in cluster.nodes[name].multiraft.environment.disk_health.findings]
 
 
 @pytest.mark.parametrize(("file", "pages"), [("FORMAT", None), ("log/data.mdb", [0]), ("state/data.mdb", [1])])
@@ -94,4 +94,4 @@ async def test_a_single_node_gets_back_the_records_of_a_page_that_reads_again(mo
         await cluster.start("n1")
         assert {key: await kv.get(key) for key in data} == data
         await until(lambda: not list(path.parent.glob("*.damaged*")))
-        assert not cluster.nodes["n1"].host.environment.disk_health.unrepaired()
+        assert not cluster.nodes["n1"].multiraft.environment.disk_health.unrepaired()

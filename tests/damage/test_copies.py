@@ -218,7 +218,7 @@ def test_a_backup_comes_from_a_replica_with_damaged_history_if_the_others_have_d
         for name, text in (("n1", data[LAST]), ("n2", data[b"0001"]), ("n3", old)):
             flip(cluster.folder / name, text)
         on_loop(cluster, scrub)
-        eventually(lambda: all(node.host.core.replicas[2].has_damage for node in cluster.nodes.values()))
+        eventually(lambda: all(node.multiraft.core.replicas[2].has_damage for node in cluster.nodes.values()))
         if reachable == "one node":
             monkeypatch.setattr(Rest, "url", lambda self, _: f"http://{cluster.address('n1')}")
         assert backed_up(f"http://{cluster.address('n1')}", "default", tmp_path / "backup") == data
@@ -226,4 +226,4 @@ def test_a_backup_comes_from_a_replica_with_damaged_history_if_the_others_have_d
 
 async def scrub(local):
     for node in local.nodes.values():
-        node.host.repairs.on_damage()
+        node.multiraft.repairs.on_damage()

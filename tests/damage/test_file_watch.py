@@ -42,7 +42,7 @@ async def test_a_single_node_loses_nothing(file, change, stop):
         change(cluster.folder / "n1" / file)
         assert node.admin.status()["name"] == "n1"
         await kv.put("meanwhile", b"2")
-        health = node.host.environment.disk_health
+        health = node.multiraft.environment.disk_health
         await until(lambda: health.findings)
         assert [(one.file, one.repair) for one in health.findings] == [(file, "rewritten")]
         await kv.put("after", b"3")
@@ -78,7 +78,7 @@ async def test_a_folder_that_was_swapped_in_is_refused_until_the_original_is_bac
 
 async def test_a_defragmentation_is_not_taken_for_a_replacement():
     async with LocalCluster(nodes=1) as cluster:
-        environment = cluster.nodes["n1"].host.environment
+        environment = cluster.nodes["n1"].multiraft.environment
         for store in (environment.state_store, environment.log_store):
             await store.defragment()
             assert not store.file.is_lost()

@@ -25,7 +25,7 @@ SHARD = 2
 
 
 def replica_on(cluster, name):
-    return cluster.nodes[name].host.core.replicas.get(SHARD)
+    return cluster.nodes[name].multiraft.core.replicas.get(SHARD)
 
 
 def can_vote(replica):
@@ -33,7 +33,7 @@ def can_vote(replica):
 
 
 def findings(cluster, name):
-    return cluster.nodes[name].host.environment.disk_health
+    return cluster.nodes[name].multiraft.environment.disk_health
 
 
 @contextlib.asynccontextmanager
@@ -150,17 +150,19 @@ async def test_a_lower_replication_factor_does_not_remove_the_last_intact_replic
 
 async def test_a_removal_does_not_hand_the_leadership_to_a_damaged_replica():
     async with holding_a_key(3) as (cluster, kv, (intact, *damaged), text):
-        host = cluster.nodes[intact].host
+        multiraft = cluster.nodes[intact].multiraft
         await cluster.nodes[intact].admin.placement.set_settings({"rebalance": False})
         for name in damaged:
-            cluster.nodes[name].host.repairs.ask_leader = lambda _: None  # so that no repair comes first
+            cluster.nodes[name].multiraft.repairs.ask_leader = lambda _: None  # so that no repair comes first
             flip(cluster.folder / name, text)
-            assert not await cluster.nodes[name].host.snapshots.verify(replica_on(cluster, name))
-        peers = host.environment.health.peers
-        await until(lambda: sum(Ailment.DAMAGE in one.ailments for one in peers.values()) == 2 and host.leads(SHARD))
+            assert not await cluster.nodes[name].multiraft.snapshots.verify(replica_on(cluster, name))
+        peers = multiraft.environment.health.peers
+        await until(
+            lambda: sum(Ailment.DAMAGE in one.ailments for one in peers.values()) == 2 and multiraft.leads(SHARD)
+        )
         term = replica_on(cluster, intact).raw.term
         with pytest.raises(Unavailable, match="until another one is intact"):
-            await ReplicaChange(host, SHARD, timeout_seconds=10).remove(host.environment.node)
+            await ReplicaChange(multiraft, SHARD, timeout_seconds=10).remove(multiraft.environment.node)
         assert await kv.get("key") == text
         assert replica_on(cluster, intact).raw.term == term
 
@@ -170,7 +172,7 @@ async def test_a_removal_does_not_hand_the_leadership_to_a_damaged_replica():
 async def test_a_node_with_the_last_intact_replica_is_removed_only_after_the_repair(role, way):
     async with holding_a_key(3) as (cluster, kv, names, text):
         intact, *damaged = names if role == "leader" else reversed(names)
-        repairs = {name: cluster.nodes[name].host.repairs for name in damaged}
+        repairs = {name: cluster.nodes[name].multiraft.repairs for name in damaged}
         asks = {name: one.ask_leader for name, one in repairs.items()}
         for name in damaged:
             repairs[name].ask_leader = lambda _: None  # so that no repair comes first
@@ -216,8 +218,8 @@ async def test_a_merge_leaves_an_intact_replica(halves):
 
 async def test_placement_gives_no_leaders_to_a_node_whose_replica_waits():
     async with holding_a_key(3) as (cluster, kv, (damaged, *_), text):
-        cluster.nodes[damaged].host.repairs.ask_leader = lambda _: None
-        node_id = cluster.nodes[damaged].host.environment.node
+        cluster.nodes[damaged].multiraft.repairs.ask_leader = lambda _: None
+        node_id = cluster.nodes[damaged].multiraft.environment.node
         flip(cluster.folder / damaged, text)
         assert await kv.get("key") == text
 

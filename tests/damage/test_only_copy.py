@@ -28,7 +28,7 @@ SHARD = 2
 
 def damage_first_record(node, plane):
     """Flip a bit in the checksum of the plane's first record in the default keyspace."""
-    store = node.host.environment.state_store
+    store = node.multiraft.environment.state_store
     with store._begin() as txn:
         key, raw = next(txn.pairs(DATA + plane + b"\0\0\0\1", DATA + plane + b"\0\0\0\2"))
     with store.file.path.open("r+b") as file:
@@ -51,8 +51,8 @@ async def test_other_keys_are_served_through_renewals_expiry_and_a_restart(plane
         await cluster.start("n1")  # with empty caches
         node = cluster.nodes["n1"]
         damage_first_record(node, plane)
-        node.host.repairs.on_damage()
-        await until(lambda: node.host.environment.disk_health.findings)
+        node.multiraft.repairs.on_damage()
+        await until(lambda: node.multiraft.environment.disk_health.findings)
         for restart in (False, True):
             if restart:
                 await cluster.stop("n1")
@@ -61,7 +61,7 @@ async def test_other_keys_are_served_through_renewals_expiry_and_a_restart(plane
                 with contextlib.suppress(KVError):
                     await request(lease, timeout=1)
             await kv.put("short", "value", ttl=0.1)
-            replica = cluster.nodes["n1"].host.core.replicas[SHARD]
+            replica = cluster.nodes["n1"].multiraft.core.replicas[SHARD]
             if not restart:
                 for countdown in (replica.countdown, replica.lease_clock.countdown):  # make every timer due
                     countdown.queue.put_back(countdown.queue.take(2**62, 100), 0)

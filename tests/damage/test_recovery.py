@@ -37,7 +37,7 @@ def digests(folder):
 
 
 def replica_on(cluster, name):
-    return cluster.nodes[name].host.core.replicas.get(SHARD)
+    return cluster.nodes[name].multiraft.core.replicas.get(SHARD)
 
 
 def wait_replicated(cluster, keeper):
@@ -62,7 +62,7 @@ def test_a_shard_with_one_emptied_and_one_damaged_replica_comes_back(tmp_path):
 
             async def send_no_snapshots(local):
                 for node in local.nodes.values():
-                    node.host.snapshots.send = lambda *_: None
+                    node.multiraft.snapshots.send = lambda *_: None
 
             on_loop(cluster, send_no_snapshots)
             flip(tmp_path / dropped, data[b"010"])
@@ -101,7 +101,7 @@ def test_an_etcd_keyspace_is_compacted_past_its_lost_writes(tmp_path):
         rest(cluster, "n1", "PUT", "keyspaces/k8s", {"kind": "etcd"})
         with cluster.sync_client(keyspace="k8s", timeout=30) as kv:
             kv.put("key", "kept")
-            eventually(lambda: all(3 in node.host.core.replicas for node in cluster.nodes.values()))
+            eventually(lambda: all(3 in node.multiraft.core.replicas for node in cluster.nodes.values()))
             flush(cluster, 3)
             cluster.stop("n3")
             lost = kv.put("key", "lost")
@@ -201,7 +201,7 @@ def test_a_removed_node_is_left_out_of_a_plan_and_its_lost_keyspace_is_reported(
         wait_members(cluster, 3)
         rest(cluster, "n1", "PUT", "keyspaces/single", {"replication_factor": 1})
         shard = eventually(lambda: on_loop(cluster, single_replica))
-        (holder,) = (name for name, node in cluster.nodes.items() if shard in node.host.core.replicas)
+        (holder,) = (name for name, node in cluster.nodes.items() if shard in node.multiraft.core.replicas)
         others = sorted(set(NAMES) - {holder})
         cluster.stop(holder)
         ctl = Kvctl(",".join(map(cluster.address, others)))
@@ -223,5 +223,5 @@ def test_a_removed_node_is_left_out_of_a_plan_and_its_lost_keyspace_is_reported(
 
 
 async def single_replica(local):
-    groups = [group for node in local.nodes.values() for group in node.host.core.replicas if group > SHARD]
+    groups = [group for node in local.nodes.values() for group in node.multiraft.core.replicas if group > SHARD]
     return groups[0] if len(groups) == 1 else None

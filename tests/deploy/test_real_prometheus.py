@@ -283,7 +283,7 @@ def slow_disks(cluster: LocalCluster, seconds: float) -> Iterator[None]:
     """Delay every log commit on every node by `seconds`."""
     with contextlib.ExitStack() as healed:
         for node in cluster.nodes.values():
-            writer = node.host.environment.log_store.journaled._writer  # type: ignore[attr-defined]
+            writer = node.multiraft.environment.log_store.journaled._writer  # type: ignore[attr-defined]
             commit: Callable[[Sequence[Any]], None] = writer._commit
 
             def slowly(jobs: Sequence[Any], commit: Callable[[Sequence[Any]], None] = commit) -> None:
@@ -320,8 +320,8 @@ async def test_leaders_change_all_the_time(cluster: LocalCluster, prometheus: Pr
         fires = asyncio.ensure_future(prometheus.wait_firing("KvstoreLeaderChanges"))
         while not fires.done():
             node = cluster.nodes[await cluster.leader()]
-            node.host.core.replicas[2].transfer_away()
-            node.host.mark(node.host.core.replicas[2])
+            node.multiraft.core.replicas[2].transfer_away()
+            node.multiraft.mark(node.multiraft.core.replicas[2])
             await asyncio.wait([fires], timeout=0.2)
         fires.result()
     await prometheus.wait_quiet("KvstoreLeaderChanges")
@@ -340,14 +340,14 @@ async def test_a_replica_does_not_apply(cluster: LocalCluster, prometheus: Prome
     """One replica stops applying committed entries. The rule's threshold is lowered from 1,000 entries to 100."""
     leader = await cluster.leader()
     name = next(one for one in cluster.nodes if one != leader)
-    host = cluster.nodes[name].host
-    replica = host.core.replicas[2]
-    apply = host.core.applier.apply_committed
+    multiraft = cluster.nodes[name].multiraft
+    replica = multiraft.core.replicas[2]
+    apply = multiraft.core.applier.apply_committed
     with pytest.MonkeyPatch.context() as patch, expect("KvstoreApplyLag"):
-        patch.setattr(host.core.applier, "apply_committed", lambda one: None if one is replica else apply(one))
+        patch.setattr(multiraft.core.applier, "apply_committed", lambda one: None if one is replica else apply(one))
         await prometheus.wait_firing("KvstoreApplyLag", name, seconds=60)
     apply(replica)
-    host.mark(replica)
+    multiraft.mark(replica)
     await prometheus.wait_quiet("KvstoreApplyLag")
 
 
@@ -358,7 +358,7 @@ async def test_a_key_group_outgrows_a_shard(cluster: LocalCluster, prometheus: P
     with pytest.MonkeyPatch.context() as patch, expect("KvstoreKeyGroupLarge"):
         patch.setattr(large_groups, "KEY_GROUP_REPORTED_BYTES", 10_000)
         async with cluster.client() as client:
-            states = [node.host.core.replicas[2].state for node in cluster.nodes.values()]
+            states = [node.multiraft.core.replicas[2].state for node in cluster.nodes.values()]
             before = min(state.data_bytes for state in states)
 
             async def flushed() -> bool:  # a split can only estimate where unflushed bytes belong
@@ -377,9 +377,9 @@ async def test_a_key_group_outgrows_a_shard(cluster: LocalCluster, prometheus: P
 async def test_a_replica_is_stopped(cluster: LocalCluster, prometheus: Prometheus) -> None:
     """The other replicas keep serving the shard, and a restart recovers the stopped one."""
     with expect("KvstoreReplicaStopped"):
-        host = cluster.nodes["n3"].host
-        host.core.replicas[2].fail("stopped by a test")
-        host.mark(host.core.replicas[2])
+        multiraft = cluster.nodes["n3"].multiraft
+        multiraft.core.replicas[2].fail("stopped by a test")
+        multiraft.mark(multiraft.core.replicas[2])
         await prometheus.wait_firing("KvstoreReplicaStopped", "n3")
     await cluster.stop("n3")
     await cluster.start("n3")
@@ -389,7 +389,7 @@ async def test_a_replica_is_stopped(cluster: LocalCluster, prometheus: Prometheu
 async def test_replicas_differ(cluster: LocalCluster, prometheus: Prometheus) -> None:
     """With three different states nothing is rebuilt. Once two agree, the third is."""
     key = keyspace_prefix(1) + b"differs"
-    stores = {name: node.host.environment.state_store for name, node in cluster.nodes.items()}
+    stores = {name: node.multiraft.environment.state_store for name, node in cluster.nodes.items()}
     with expect("KvstoreReplicasInconsistent", "KvstoreReplicaRebuilt"):
         for name in ("n2", "n3"):
             stores[name].put(key, Found(name.encode(), 1, 1, 1))
@@ -410,7 +410,7 @@ async def test_replicas_differ(cluster: LocalCluster, prometheus: Prometheus) ->
 async def test_a_disk_is_damaged(cluster: LocalCluster, prometheus: Prometheus) -> None:
     """Each state of a repair fires exactly one of the two alerts."""
     alerts = ("KvstoreDiskDamaged", "KvstoreDiskDamageRepaired")
-    health = cluster.nodes["n1"].host.environment.disk_health
+    health = cluster.nodes["n1"].multiraft.environment.disk_health
     with expect(*alerts):
         for repair in (Repair.CHECKING, Repair.REWRITTEN):
             health.add(STATE_FILE, NO_SHARD, "by a test", repair)
@@ -423,7 +423,7 @@ async def test_a_disk_is_damaged(cluster: LocalCluster, prometheus: Prometheus) 
 
 
 async def test_a_scrub_is_overdue(cluster: LocalCluster, prometheus: Prometheus) -> None:
-    health = cluster.nodes["n1"].host.environment.disk_health
+    health = cluster.nodes["n1"].multiraft.environment.disk_health
     with expect("KvstoreScrubOverdue"):
         health.scrub.finished_ms = 1
         await prometheus.wait_firing("KvstoreScrubOverdue", "n1")

@@ -51,7 +51,7 @@ async def flushed(cluster: SimCluster) -> None:
     await asyncio.sleep(5.0)
     for machine in cluster.machines.values():
         assert machine.node is not None
-        machine.node.host.environment.flush_wanted = True
+        machine.node.multiraft.environment.flush_wanted = True
     await asyncio.sleep(2.0)
 
 

@@ -36,7 +36,7 @@ def test_a_damaged_record_of_the_members_is_healed() -> None:
         await attack.regain("n2")
         node = cluster.machines["n2"].node
         assert node is not None
-        findings = node.host.environment.disk_health.findings
+        findings = node.multiraft.environment.disk_health.findings
         assert [(one.shard, one.repair) for one in findings] == [(META_SHARD, "rebuilt")]
         assert node.metrics.damaged_records >= 1  # the scrub may meet it too
 

@@ -111,7 +111,7 @@ def test_a_record_that_differs_is_reported() -> None:
     async def differ(cluster: SimCluster, invariants: InvariantChecker) -> None:
         node = cluster.machines["n2"].node
         assert node is not None
-        node.host.environment.state_store.delete(START + b"key/3")
+        node.multiraft.environment.state_store.delete(START + b"key/3")
         await write(cluster)
         with pytest.raises(Broken, match="different records"):
             invariants.check()
@@ -129,7 +129,7 @@ def test_a_missing_timer_or_history_block_is_reported(plane: bytes) -> None:
         node = cluster.machines[name].node
         assert node is not None
         invariants.compare(name, node, replica)
-        store = node.host.environment.state_store
+        store = node.multiraft.environment.state_store
         found, _ = store.scan(plane, plane + b"\xff", limit=1, bytes_max=1_000)
         store.delete(found[0][0])
         with pytest.raises(Broken, match="different records"):
@@ -142,7 +142,7 @@ def test_a_mismatch_in_the_consistency_check_fails_the_run() -> None:
     async def differ(cluster: SimCluster, invariants: InvariantChecker) -> None:
         node = cluster.machines["n2"].node
         assert node is not None
-        node.host.environment.state_store.delete(START + b"key/3")
+        node.multiraft.environment.state_store.delete(START + b"key/3")
         await asyncio.sleep(10.0)
         with pytest.raises(Broken, match="different hashes"):
             invariants.check()

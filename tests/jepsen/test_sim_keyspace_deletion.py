@@ -69,11 +69,11 @@ class Scenario:
         assert not self.cluster.crashes
         for name, machine in self.cluster.machines.items():
             node = machine.node
-            if not machine.serves or NUMBER not in node.host.environment.deleted_keyspaces:
+            if not machine.serves or NUMBER not in node.multiraft.environment.deleted_keyspaces:
                 return f"{name} has not learned of the deletion"
-            log, store = node.host.environment.log_store, node.host.environment.state_store
+            log, store = node.multiraft.environment.log_store, node.multiraft.environment.state_store
             found = {
-                "replicas": set(node.host.core.replicas),
+                "replicas": set(node.multiraft.core.replicas),
                 "logs": {group for group, identity in log.groups().items() if not identity.tombstone},
                 "state": {*store.shards(), *store.incomplete()},
                 "hints": {hint.id for hint in node.gossip.hints.table()},

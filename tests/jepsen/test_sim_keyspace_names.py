@@ -18,7 +18,7 @@ async def restart_and_list(cluster):
     while (name := cluster.leader(META_SHARD)) is None:  # noqa: ASYNC110 (virtual time)
         await asyncio.sleep(0.001)
     machine = cluster.machines[name]
-    assert machine.node.host.core.replicas[META_SHARD].leads is None, "it has not applied the earlier terms yet"
+    assert machine.node.multiraft.core.replicas[META_SHARD].leads is None, "it has not applied the earlier terms yet"
     return [row["name"] for row in await machine.process.spawn(machine.node.admin.keyspaces.all(), "list")]
 
 

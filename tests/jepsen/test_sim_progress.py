@@ -67,7 +67,7 @@ def test_a_stall_holds_only_its_files(name, logs):
         before = machine.disk.state_env.last_id
         await write(cluster, 5)
         await flushed(cluster)
-        assert (machine.node.host.environment.log_store.wait_seconds < 1.0) is logs
+        assert (machine.node.multiraft.environment.log_store.wait_seconds < 1.0) is logs
         assert not logs or machine.disk.state_env.last_id == before
         await fault.heal()
         await flushed(cluster)

@@ -36,7 +36,7 @@ from jepsen.sim.workloads import SIMULATED
 from kvstore.base.clock import SystemClock
 from kvstore.base.errors import Code
 from kvstore.operations import Failure
-from kvstore.server.multiraft.driver import HostDriver
+from kvstore.server.multiraft.driver import MultiRaft
 from kvstore.server.replica.read_queue import Reads
 from kvstore.server.state.exactly_once import ExactlyOnce
 from kvstore.storage.errors import FileDamaged
@@ -285,14 +285,14 @@ def _answer_nothing(self: Reads, state: ReadState, now_ms: int = 0) -> None:
 
 
 def test_damage_that_stops_a_node_inside_a_callback_is_judged_once(monkeypatch: pytest.MonkeyPatch) -> None:
-    on_scheduled, calls = HostDriver._on_scheduled, itertools.count()
+    on_scheduled, calls = MultiRaft._on_scheduled, itertools.count()
 
-    def damaged_once(driver: HostDriver) -> None:
+    def damaged_once(driver: MultiRaft) -> None:
         if next(calls) == 100:
             with driver._guard:
                 raise FileDamaged("a page is unreadable", file="log/data.mdb")
         on_scheduled(driver)
 
-    monkeypatch.setattr(HostDriver, "_on_scheduled", damaged_once)
+    monkeypatch.setattr(MultiRaft, "_on_scheduled", damaged_once)
     (problem,) = run_briefly(1, ("register",), ("transfer",)).problems
     assert "has an intact disk, but reported damage" in problem

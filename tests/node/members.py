@@ -16,7 +16,7 @@ QUICK: dict[str, Any] = {**FAST, "gossip_ms": 200}
 def _replicas(cluster: LocalCluster, shard: int) -> set[str]:
     """Return the names of the nodes that hold a voter of the shard, according to its leader."""
     for node in cluster.nodes.values():
-        if node.host.leads(shard):
+        if node.multiraft.leads(shard):
             (row,) = [row for row in node.admin.shards() if row["id"] == shard]
             if row["joint"]:
                 return set()  # joint consensus: both configurations still apply
@@ -42,7 +42,7 @@ def voters_of(replica: Replica | None) -> set[str]:
 
 
 def node_id(node: Node) -> str:
-    return node.host.environment.node
+    return node.multiraft.environment.node
 
 
 async def replicated(cluster: LocalCluster) -> None:
@@ -51,7 +51,7 @@ async def replicated(cluster: LocalCluster) -> None:
     async def everywhere() -> bool:
         nodes = {node_id(node) for node in cluster.nodes.values()}
         return all(
-            all(voters_of(node.host.core.replicas.get(shard)) == nodes for shard in (1, 2))
+            all(voters_of(node.multiraft.core.replicas.get(shard)) == nodes for shard in (1, 2))
             and len(MemberFile(node.config.data, node.clock).load().peers) == len(nodes) - 1
             for node in cluster.nodes.values()
         )

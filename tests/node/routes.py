@@ -31,7 +31,7 @@ async def agreed(cluster: LocalCluster) -> bool:
         (answer,) = await replies(node.address, GetRoutes(1))
         assert isinstance(answer, Routes)
         reported.append({(route.id, route.version, route.conf, route.leader) for route in answer.routes})
-    leads = [name is not None and cluster.nodes[name].host.leads(shard) for shard, _, _, name in reported[0]]
+    leads = [name is not None and cluster.nodes[name].multiraft.leads(shard) for shard, _, _, name in reported[0]]
     operators = await cluster.nodes["n1"].admin.placement.operators()
     return (
         all(leads)

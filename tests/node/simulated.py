@@ -37,7 +37,7 @@ class Nodes:
         return self.cluster.leader(shard)
 
     def holders(self, shard=DEFAULT_SHARD):
-        return [name for name in self.names if shard in self[name].host.core.replicas]
+        return [name for name in self.names if shard in self[name].multiraft.core.replicas]
 
     def health(self, name):
         return self[name].admin.status()["health"]
@@ -46,7 +46,7 @@ class Nodes:
         return [reason["kind"] for reason in self.health(name)["reasons"]]
 
     def led_by(self, name):
-        return [group for group in self[name].host.core.replicas if self[name].host.leads(group)]
+        return [group for group in self[name].multiraft.core.replicas if self[name].multiraft.leads(group)]
 
     def cut(self, name, *others):
         ends = [(self.cluster.end_of(name), self.cluster.end_of(other)) for other in others]
@@ -85,7 +85,7 @@ class Nodes:
         raft.latency = lambda source, target: 0.001 + (seconds_of(names[source]) if source in names else 0)
 
     def stall_state(self, name):
-        self[name].host.environment.state_store.write_frozen = lambda *_, **__: None
+        self[name].multiraft.environment.state_store.write_frozen = lambda *_, **__: None
 
 
 def simulated_nodes(count=3, joining=0, etcd_keyspaces=()):

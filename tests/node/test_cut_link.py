@@ -123,7 +123,7 @@ async def test_a_request_is_relayed_once_and_only_to_a_member(nodes):
         return await nodes.on("n1", lambda node: node.admin.dispatcher.run(call))
 
     member = nodes.cluster.machines["n2"].address
-    assert (await relay(member, "pulse"))["boot"] == nodes["n2"].host.environment.boot
+    assert (await relay(member, "pulse"))["boot"] == nodes["n2"].multiraft.environment.boot
     with pytest.raises(Invalid, match="only once"):
         await relay(member, "relay")
     with pytest.raises(Unavailable, match="no live member"):

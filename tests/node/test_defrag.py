@@ -35,7 +35,7 @@ async def fill(cluster: LocalCluster) -> None:
             await client.put(f"blob/{number}", bytes(200 * KIB))
 
     async def flushed() -> bool:
-        stores = [node.host.environment.state_store for node in cluster.nodes.values()]
+        stores = [node.multiraft.environment.state_store for node in cluster.nodes.values()]
         return all(store.sizes()["file_bytes"] > 8_000 * KIB and not store.table_bytes for store in stores)
 
     await cluster.until(flushed)
@@ -78,8 +78,8 @@ async def test_a_follower_first_applies_the_delete_that_it_has_logged(monkeypatc
         await cluster.nodes["n1"].admin.placement.set_settings({"rebalance": False})  # the follower must stay one
         await cluster.nodes["n1"].admin.tenants.update("default", {"history_seconds": 0})
         await fill(cluster)
-        node = next(one for one in cluster.nodes.values() if not one.host.core.replicas[2].is_leader)
-        replica, apply_committed = node.host.core.replicas[2], Applier.apply_committed
+        node = next(one for one in cluster.nodes.values() if not one.multiraft.core.replicas[2].is_leader)
+        replica, apply_committed = node.multiraft.core.replicas[2], Applier.apply_committed
         with monkeypatch.context() as patch:
             patch.setattr(Applier, "apply_committed", lambda self, one: one is replica or apply_committed(self, one))
             assert await client.delete_range(prefix="blob/") == 40
@@ -88,7 +88,7 @@ async def test_a_follower_first_applies_the_delete_that_it_has_logged(monkeypatc
             await asyncio.sleep(0.5)
         await client.put("wakes", "the replica")
         await defragmenting
-        assert node.host.environment.state_store.sizes()["file_bytes"] < MIB
+        assert node.multiraft.environment.state_store.sizes()["file_bytes"] < MIB
 
 
 class Disks:
@@ -138,7 +138,7 @@ def runs(cluster: LocalCluster) -> list[int]:
 
 async def state_files(cluster: LocalCluster, *, wasteful: bool) -> None:
     async def reached() -> bool:
-        stores = [node.host.environment.state_store for node in cluster.nodes.values()]
+        stores = [node.multiraft.environment.state_store for node in cluster.nodes.values()]
         return all((store.sizes()["reclaimable_bytes"] > 7 * MIB) is wasteful for store in stores)
 
     await cluster.until(reached)
@@ -161,7 +161,7 @@ async def test_a_filling_disk_is_defragmented_only_when_that_pays(monkeypatch: p
         with monkeypatch.context() as patch:
             patch.setattr("kvstore.server.multiraft.defrag.GAIN_FRACTION_MIN", 0)
             await disks.assert_no_run(cluster)  # the disk is not filling
-        store = cluster.nodes["n1"].host.environment.state_store
+        store = cluster.nodes["n1"].multiraft.environment.state_store
         none = -store.sizes()["reclaimable_bytes"]  # only the free pages keep the disk from being full
         for disks.room in (200 * MIB, none + 600 * KIB):  # the gain is small; the copy would take most of the room
             await disks.assert_no_run(cluster)
@@ -199,10 +199,10 @@ async def test_only_a_full_disk_is_defragmented_if(monkeypatch: pytest.MonkeyPat
             await cluster.stop("n3")
         elif obstacle == "a peer is stalled":
             for name in ("n2", "n3"):
-                monkeypatch.setattr(cluster.nodes[name].host.health, "_slow_flush", lambda: "a flush waits")
+                monkeypatch.setattr(cluster.nodes[name].multiraft.health, "_slow_flush", lambda: "a flush waits")
 
             async def known() -> bool:
-                peers = [node.host.environment.health.peers.values() for node in cluster.nodes.values()]
+                peers = [node.multiraft.environment.health.peers.values() for node in cluster.nodes.values()]
                 return all(any(one.ailments for one in vitals) for vitals in peers)
 
             await cluster.until(known)
@@ -229,12 +229,12 @@ async def long_copy(monkeypatch: pytest.MonkeyPatch, store: LmdbStateStore) -> A
 async def test_a_long_copy_is_no_slow_flush_until_it_holds_up_writes(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("kvstore.server.multiraft.health.monitor.CHECK_MS", 50)
     async with LocalCluster(1, flush_interval_ms=50) as cluster, cluster.client() as client:
-        host = cluster.nodes["n1"].host
-        environment = host.environment
+        multiraft = cluster.nodes["n1"].multiraft
+        environment = multiraft.environment
         async with long_copy(monkeypatch, environment.state_store):
             await client.put("k", "v")
-            await until(lambda: host.flusher.in_flight)
-            before = host.health._flushing_ms
+            await until(lambda: multiraft.flusher.in_flight)
+            before = multiraft.health._flushing_ms
             monkeypatch.setattr("kvstore.server.multiraft.health.monitor.STUCK_FLUSH_MS", before + 100)
             await asyncio.sleep(0.5)
             assert "slow_flush" not in environment.health.record.ailments
@@ -248,7 +248,7 @@ async def test_a_backup_that_begins_during_a_copy_waits_for_it(monkeypatch: pyte
         node = cluster.nodes["n1"]
         await client.put("k", "v")
         (await node.admin.backups.open(2, b"", b"")).close()  # flushes, so the next one has nothing to wait for
-        async with long_copy(monkeypatch, node.host.environment.state_store):
+        async with long_copy(monkeypatch, node.multiraft.environment.state_store):
             opening = asyncio.ensure_future(node.admin.backups.open(2, b"", b""))
             await asyncio.sleep(0.3)
         with contextlib.closing(await opening) as backup:
@@ -283,8 +283,8 @@ async def test_a_small_budget_hands_over_before_a_shorter_copy(
     async with LocalCluster(1) as cluster, cluster.client() as client:
         await client.put("kept", bytes(400 * KIB))
         node, hand_over = cluster.nodes["n1"], AsyncMock()
-        monkeypatch.setattr(node.host, "hand_over", hand_over)
-        node.host.environment.memory.table_bytes_max = table_bytes
+        monkeypatch.setattr(node.multiraft, "hand_over", hand_over)
+        node.multiraft.environment.memory.table_bytes_max = table_bytes
         await node.admin.defrag.local.defragment()
         assert hand_over.await_count == handed
 
@@ -292,7 +292,7 @@ async def test_a_small_budget_hands_over_before_a_shorter_copy(
 async def test_a_node_gets_no_leaders_during_a_long_copy(monkeypatch: pytest.MonkeyPatch) -> None:
     async with LocalCluster(3) as cluster:
         node, may_end = cluster.nodes["n2"], asyncio.Event()
-        environment = node.host.environment
+        environment = node.multiraft.environment
 
         def may_lead() -> bool:
             for one in cluster.nodes.values():

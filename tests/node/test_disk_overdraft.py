@@ -27,7 +27,7 @@ class Disk:
 
     async def leave(self, cluster, free):
         self.free = lambda: free
-        environment = cluster.nodes["n1"].host.environment
+        environment = cluster.nodes["n1"].multiraft.environment
         await until(lambda: environment.disk_space.free_bytes == free and environment.disk_full == (free < GIB))
 
 
@@ -145,7 +145,7 @@ async def test_the_overdraft_never_overruns_the_disk(disk):
     """The disk holds the node's real files. Large values under a queue's keys pass as its messages."""
     floor, keys = 64 * MIB, Partition(b"jobs", 0).dead
     async with LocalCluster(1, min_free_bytes=floor, reserve_bytes=0) as cluster, cluster.client(timeout=4) as kv:
-        environment = cluster.nodes["n1"].host.environment
+        environment = cluster.nodes["n1"].multiraft.environment
 
         def used():
             return sum(store.sizes()["file_bytes"] for store in (environment.log_store, environment.state_store))

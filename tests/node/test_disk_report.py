@@ -25,8 +25,8 @@ def test_the_scrubs_age_limit_allows_for_the_size_of_the_files(interval, file_by
 async def test_only_an_admin_sees_the_key_that_a_finding_quotes():
     async with secured() as site:
         node = site.cluster.nodes["n1"]
-        node.host.environment.disk_health.add(STATE_FILE, 2, DETAIL, Repair.NO_COPY)
-        node.host.core.replicas[2].fail(f"damaged data on disk: {DETAIL}")
+        node.multiraft.environment.disk_health.add(STATE_FILE, 2, DETAIL, Repair.NO_COPY)
+        node.multiraft.core.replicas[2].fail(f"damaged data on disk: {DETAIL}")
         for path in ("/v1/status", "/v1/status?member=n1"):
             shown, withheld = await site.get("admin", path), await site.get("monitor", path)
             (finding,) = shown["disk"]["findings"]
@@ -78,12 +78,12 @@ async def test_other_nodes_record_damage_once_although_its_node_restarts():
             await cluster.until(arrived)
             return [event["text"] for event in observation.events(0) if event["kind"] == Kind.DAMAGE]
 
-        health = cluster.nodes["n2"].host.environment.disk_health
+        health = cluster.nodes["n2"].multiraft.environment.disk_health
         health.add(STATE_FILE, 99, DETAIL, Repair.NO_COPY)
         found = await recorded(1)
         assert found[0] == "n2 found damage in state/data.mdb, shard 99"
         await cluster.kill("n2")
-        restarted = (await cluster.start("n2")).host.environment.disk_health
+        restarted = (await cluster.start("n2")).multiraft.environment.disk_health
         restarted.findings[:] = health.findings
         restarted.advance(restarted.findings[0], Repair.REBUILT)
         restarted.add(LOG_FILE, NO_SHARD, DETAIL, Repair.REWRITTEN)
@@ -99,7 +99,7 @@ async def test_other_nodes_record_damage_once_although_its_node_restarts():
 async def test_metrics():
     async with running(1, scrub_seconds=0) as (cluster, _):
         node = cluster.nodes["n1"]
-        health, value = node.host.environment.disk_health, node.metrics.registry.get_sample_value
+        health, value = node.multiraft.environment.disk_health, node.metrics.registry.get_sample_value
 
         def findings(file, repair):
             return value("kvstore_disk_findings", {"file": file, "repair": repair})

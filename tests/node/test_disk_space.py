@@ -57,7 +57,7 @@ async def test_an_empty_cluster_takes_writes_and_gives_replicas_to_new_nodes(dis
     async with LocalCluster(1) as cluster, cluster.client() as kv:
         await kv.put("k", "v")
         joined = await cluster.add("n2")
-        await until(lambda: bool(joined.host.core.replicas), seconds=30)
+        await until(lambda: bool(joined.multiraft.core.replicas), seconds=30)
 
 
 @pytest.mark.medium
@@ -66,7 +66,7 @@ async def test_the_floor_is_a_setting_and_a_refusal_has_the_figures(disk):
     async with LocalCluster(1, min_free_bytes=50 * GIB) as cluster, cluster.client() as kv:
         await kv.put("k", "v")
         disk.update(free=40 * GIB)
-        await until(lambda: cluster.nodes["n1"].host.environment.disk_full)
+        await until(lambda: cluster.nodes["n1"].multiraft.environment.disk_full)
         with pytest.raises(DiskFull, match=r"40,960 MiB are free.* 51,200 MiB \(--min-free-bytes\)"):
             await kv.put("k", "w", timeout=0.3)
 
@@ -75,7 +75,7 @@ async def test_the_floor_is_a_setting_and_a_refusal_has_the_figures(disk):
 async def test_consumers_may_use_most_of_the_floor(disk):
     disk.update(size=2 * TB, free=90 * GIB)
     async with LocalCluster(1) as cluster, cluster.client(timeout=4) as kv:
-        jobs, environment = Queue(kv, "jobs"), cluster.nodes["n1"].host.environment
+        jobs, environment = Queue(kv, "jobs"), cluster.nodes["n1"].multiraft.environment
         for value in "ab":
             await jobs.enqueue(value)
         disk.update(free=300 * MIB)
@@ -99,7 +99,7 @@ READER = "import lmdb, os, sys; txn = lmdb.open(sys.argv[1], readonly=True).begi
 async def test_the_readers_of_ended_processes_are_released(monkeypatch):
     monkeypatch.setattr("kvstore.server.multiraft.damage.file_watch.CHECK_SECONDS", 0.02)
     async with LocalCluster(1) as cluster:
-        environment = cluster.nodes["n1"].host.environment
+        environment = cluster.nodes["n1"].multiraft.environment
         for store in (environment.log_store, environment.state_store):
             reader = await asyncio.create_subprocess_exec(sys.executable, "-c", READER, store.file.path.parent)
             assert await reader.wait() == 0

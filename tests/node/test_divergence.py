@@ -32,7 +32,7 @@ async def restore_two(cluster):
     async with cluster.client() as kv:
         for number in range(20):
             await kv.put(f"old/{number}", ABANDONED)
-    replica = cluster.nodes["n3"].host.core.replicas[DEFAULT_SHARD]
+    replica = cluster.nodes["n3"].multiraft.core.replicas[DEFAULT_SHARD]
     await until(lambda: replica.state.revision >= 20)
     for name in ("n3", "n1", "n2"):
         await cluster.stop(name)

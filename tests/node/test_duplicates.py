@@ -166,7 +166,7 @@ async def test_of_an_original_and_a_copy_that_started_first_the_original_is_refu
     """Nothing tells such a copy from a directory that was moved."""
     copy = await copy_at_rest(cluster)
     async with copy.running() as node:
-        await until(lambda: cluster.nodes["n1"].host.environment.addresses[node_id(node)].address == copy.address)
+        await until(lambda: cluster.nodes["n1"].multiraft.environment.addresses[node_id(node)].address == copy.address)
         with pytest.raises(StartRefused, match=f"already running at {copy.address}"):
             await cluster.start("n2")
         assert reported(node) == [("n2", copy.address, cluster.address("n2"))]
@@ -189,7 +189,7 @@ async def test_a_copy_that_started_unseen_stops_when_it_meets_its_original(clust
     assert f"already running at {address}" in str(error)
     assert unseen.is_marked
     assert ("n2", address, unseen.config.advertise_address) in reported(cluster.nodes["n1"])
-    await until(lambda: cluster.nodes["n1"].host.environment.addresses[node_id(original)].address == address)
+    await until(lambda: cluster.nodes["n1"].multiraft.environment.addresses[node_id(original)].address == address)
     await cluster.wait_ready()
     assert not original.fatal.done()
     assert not (original.config.data / COPY).exists()

@@ -37,7 +37,7 @@ async def test_no_node_may_stop_on_account_of_a_replica_that_stores_entries_but_
         leader = await cluster.leader()
         await until(lambda: needed_by(cluster, leader, []))
         victim = next(name for name in cluster.nodes if name != leader)
-        cluster.nodes[victim].host.core.replicas[2].apply_queue.entries = deque(maxlen=0)
+        cluster.nodes[victim].multiraft.core.replicas[2].apply_queue.entries = deque(maxlen=0)
         await kv.put("k", "v")
         await until(lambda: not_following(cluster) == [([victim], [2])])
         assert await needed_by(cluster, leader, [2])
@@ -53,8 +53,8 @@ async def test_a_replica_that_loses_messages_is_named_until_it_follows_again(mon
         await replicated(cluster)
         leader = await cluster.leader()
         victim = next(name for name in cluster.nodes if name != leader)
-        own = cluster.nodes[victim].host.core.replicas[2].replica_id
-        group, step = [node.host.core.replicas[2].raw for node in cluster.nodes.values()], RawNode.step
+        own = cluster.nodes[victim].multiraft.core.replicas[2].replica_id
+        group, step = [node.multiraft.core.replicas[2].raw for node in cluster.nodes.values()], RawNode.step
 
         def lossy(self, message):
             if not (self in group and own in (message.from_id, message.to_id) and message.type in lost):
@@ -96,7 +96,9 @@ async def test_writes_splits_merges_moves_and_sleep_raise_no_alarm():
             await admin.add_replica(2, "n4")
             writing.cancel()
             await until(
-                lambda: any(node.host.leads(2) and node.host.led(2).raw.asleep for node in cluster.nodes.values())
+                lambda: any(
+                    node.multiraft.leads(2) and node.multiraft.led(2).raw.asleep for node in cluster.nodes.values()
+                )
             )
             await asyncio.sleep(4.5)  # longer than the patience
             watching.cancel()

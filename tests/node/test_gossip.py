@@ -16,7 +16,7 @@ from kvstore.node import Node
 from kvstore.server.config.node import NodeConfig
 from kvstore.server.gossip.events import MemberChanged
 from kvstore.server.gossip.member import INCARNATIONS_PER_BOOT, Member
-from kvstore.server.multiraft.driver import HostDriver
+from kvstore.server.multiraft.driver import MultiRaft
 from kvstore.server.replica.environment import NodeAddress
 from kvstore.server.transport.peer_link import WebSocketTransport
 from kvstore.storage import records
@@ -116,7 +116,9 @@ async def test_a_new_address_is_learned() -> None:
         node = await cluster._start("n4", FreePort.take(), join=(cluster.address("n1"),))
         assert node.address != old
         place = NodeAddress("n4", node.address)
-        await until(lambda: all(one.host.environment.addresses.get(node_id) == place for one in cluster.nodes.values()))
+        await until(
+            lambda: all(one.multiraft.environment.addresses.get(node_id) == place for one in cluster.nodes.values())
+        )
         await all_alive(cluster)
 
 
@@ -142,7 +144,7 @@ async def test_a_death_counts_only_while_gossip_reports_it_and_no_link_is_up(
     async with LocalCluster(nodes=2, **QUICK) as cluster:
         await all_alive(cluster)
         gone: list[str] = []
-        monkeypatch.setattr(HostDriver, "on_peer_gone", lambda _, node: gone.append(node))
+        monkeypatch.setattr(MultiRaft, "on_peer_gone", lambda _, node: gone.append(node))
         node, other = cluster.nodes["n1"], cluster.nodes["n2"]
         member = node.gossip.driver.member(other.admin.status()["node_id"])
         assert member is not None

@@ -10,7 +10,7 @@ ELECTION_MS = 400
 
 
 def asleep(cluster: LocalCluster) -> bool:
-    return not any(node.host.core.hibernation.awake for node in cluster.nodes.values())
+    return not any(node.multiraft.core.hibernation.awake for node in cluster.nodes.values())
 
 
 async def rest(cluster: LocalCluster) -> None:

@@ -15,7 +15,7 @@ pytestmark = pytest.mark.medium
 async def test_no_shard_id_or_keyspace_number_in_use_is_allocated_again():
     async with LocalCluster(nodes=1) as cluster:
         node = cluster.nodes[await cluster.leader(META_SHARD)]
-        replicas = node.host.core.replicas
+        replicas = node.multiraft.core.replicas
 
         async def forget_counters():
             await node.admin.write_meta(Batch(0, [Delete(0, shard_ids.KEY), Delete(0, keyspaces.NEXT_NUMBER)]))

@@ -22,8 +22,8 @@ from tests.node.serving import running, url
 async def purged(cluster: LocalCluster, shard: int, number: int) -> None:
     async def done() -> bool:
         return all(
-            shard not in node.host.core.replicas
-            and node.host.environment.state_store.page(*keyspace_range(number), limit=1, bytes_max=1) == ([], None)
+            shard not in node.multiraft.core.replicas
+            and node.multiraft.environment.state_store.page(*keyspace_range(number), limit=1, bytes_max=1) == ([], None)
             for node in cluster.nodes.values()
         )
 
@@ -71,7 +71,7 @@ async def test_a_node_that_was_down_does_not_serve_its_only_replica(cluster: Loc
         with pytest.raises(NotFound):
             await client.get("k")
         node = await cluster.start(row["leader"])
-        assert node.host.environment.deleted_keyspaces == {2}
+        assert node.multiraft.environment.deleted_keyspaces == {2}
         with pytest.raises(NotFound):
             await client.put("k", b"late")
         await purged(cluster, shard, 2)
@@ -82,8 +82,8 @@ async def test_empty_replicas_and_unowned_data_are_removed(cluster: LocalCluster
     async with cluster.client(keyspace="shop") as client:
         await client.put("k", b"old")
     ((shard, row),) = rows_of(cluster, "shop").items()
-    owner = cluster.nodes[row["leader"]].host
-    learner = next(node.host for node in cluster.nodes.values() if node.host is not owner)
+    owner = cluster.nodes[row["leader"]].multiraft
+    learner = next(node.multiraft for node in cluster.nodes.values() if node.multiraft is not owner)
     learner.lifecycle.admit(shard, 2_000)  # never receives a snapshot
     owner.environment.flush_wanted = True
     await owner.until(lambda: not owner.environment.flush_wanted and not owner.flusher.in_flight)
@@ -103,7 +103,7 @@ async def test_another_clusters_deletions_are_ignored(single: LocalCluster, monk
             patch.setattr(admin_of(single).policy, "_node", admin_of(other))
             with pytest.raises(Unavailable, match="another cluster"):
                 await admin_of(single).policy.refresh()
-    assert not single.nodes["n1"].host.environment.deleted_keyspaces
+    assert not single.nodes["n1"].multiraft.environment.deleted_keyspaces
 
 
 @pytest.mark.slow

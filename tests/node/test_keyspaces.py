@@ -58,7 +58,7 @@ async def test_transactions_snapshots_and_leases_stay_within_their_keyspace():
 async def test_a_node_without_the_record_knows_it_at_once_and_one_that_comes_later_soon() -> None:
     async with LocalCluster(nodes=4) as cluster:
         await create(cluster, "orders")
-        outside = [name for name, node in cluster.nodes.items() if META_SHARD not in node.host.core.replicas]
+        outside = [name for name, node in cluster.nodes.items() if META_SHARD not in node.multiraft.core.replicas]
         assert outside
         async with Client([cluster.address(outside[0])], keyspace="orders") as orders:
             await orders.put("k", b"v")
@@ -100,7 +100,7 @@ async def test_each_keyspace_has_a_replication_factor_of_its_own() -> None:
                 Until then, every commit and election still needs the original replica.
                 """
                 (row,) = rows_of(cluster, "cache").values()
-                replicas = [node.host.core.replicas.get(row["id"]) for node in cluster.nodes.values()]
+                replicas = [node.multiraft.core.replicas.get(row["id"]) for node in cluster.nodes.values()]
                 known = [one is not None and not one.raw.conf_state.voters_outgoing for one in replicas]
                 return all(known) and [place["role"] for place in row["replicas"]] == ["voter"] * 3
 
@@ -145,7 +145,9 @@ async def test_a_founder_that_is_down_comes_later() -> None:
 
         async def caught_up() -> bool:
             found = rows_of(cluster, "orders").values()
-            held = [shard for shard, one in cluster.nodes[down].host.core.replicas.items() if one.state is not None]
+            held = [
+                shard for shard, one in cluster.nodes[down].multiraft.core.replicas.items() if one.state is not None
+            ]
             return [len(row["replicas"]) for row in found] == [3] and set(rows_of(cluster, "orders")) <= set(held)
 
         await cluster.until(caught_up)

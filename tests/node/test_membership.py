@@ -25,7 +25,7 @@ async def test_new_node_gets_replicas_where_some_are_missing() -> None:
             if not all(_replicas(cluster, shard) == {"n1", "n2", "n3"} for shard in (1, 2)):
                 return False
             # A follower that is still in an earlier configuration needs n1's vote.
-            known = [node.host.core.replicas[2].raw.conf_state for node in cluster.nodes.values()]
+            known = [node.multiraft.core.replicas[2].raw.conf_state for node in cluster.nodes.values()]
             return all(len(one.voters) == 3 and not one.voters_outgoing for one in known)
 
         await cluster.until(everywhere)
@@ -62,7 +62,7 @@ async def test_a_replica_that_is_taken_off_is_copied_first(cluster: LocalCluster
             await asyncio.sleep(0.001)
 
     watching = asyncio.create_task(watch())
-    (leader,) = [name for name, node in cluster.nodes.items() if node.host.leads(2)]
+    (leader,) = [name for name, node in cluster.nodes.items() if node.multiraft.leads(2)]
     for name in (leader, "n4"):
         assert await cluster.nodes["n2"].admin.remove_replica(2, name) == {"shard": 2, "removed": name}
         assert name not in _replicas(cluster, 2)
@@ -157,7 +157,7 @@ async def test_the_name_of_a_lost_node_is_free(cluster: LocalCluster) -> None:
 
     async def lost() -> bool:
         return any(
-            node.host.leads(1) and node.admin.placement.may_give_up(old)
+            node.multiraft.leads(1) and node.admin.placement.may_give_up(old)
             for name, node in cluster.nodes.items()
             if name != "n3"
         )
@@ -213,7 +213,7 @@ async def _all_alive(cluster: LocalCluster) -> None:
 
 
 def _held(cluster: LocalCluster) -> dict[str, list[int]]:
-    return {name: sorted(node.host.core.replicas) for name, node in cluster.nodes.items()}
+    return {name: sorted(node.multiraft.core.replicas) for name, node in cluster.nodes.items()}
 
 
 async def test_founders_without_a_replica_serve_like_all_others() -> None:
@@ -266,12 +266,12 @@ async def test_only_nodes_that_share_a_group_are_connected() -> None:
 
         await cluster.until(connected)
         await change
-        assert 2 in cluster.nodes["n4"].host.core.replicas
+        assert 2 in cluster.nodes["n4"].multiraft.core.replicas
 
 
 def _connected(cluster: LocalCluster, name: str) -> set[str]:
     """Return the names of the nodes that this node is connected to."""
-    transport = cluster.nodes[name].host._transport
+    transport = cluster.nodes[name].multiraft._transport
     assert transport is not None
     ids = {one: other.admin.status()["node_id"] for one, other in cluster.nodes.items()}
     return {one for one, node_id in ids.items() if transport.connected(node_id)}
@@ -394,7 +394,7 @@ async def test_a_removal_that_comes_late_does_not_hit_the_next_of_that_name(clus
     admin = cluster.nodes["n1"].admin
     with pytest.raises(Conflict):
         await admin.remove_node("n3", "ab" * 16)
-    former = cluster.nodes["n3"].host.environment.node
+    former = cluster.nodes["n3"].multiraft.environment.node
     await cluster.kill("n3")
     assert (await admin.remove_node("n3", former))["node_id"] == former
     await cluster.add("n3", folder="another")

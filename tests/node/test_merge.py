@@ -102,7 +102,7 @@ async def test_small_neighbours_are_merged_by_themselves_wherever_they_are() -> 
                 status, answer = await ask_split(http, cluster, "n1", shard, at=key_of(at))
                 assert status == 200, answer
                 shard = answer["child"]
-            placement = next(node.admin.placement for node in cluster.nodes.values() if node.host.leads(1))
+            placement = next(node.admin.placement for node in cluster.nodes.values() if node.multiraft.leads(1))
             await placement.scatter([], "default")
             homes = [{one[0] for one in route.replicas} for route in await client.routes()]
             await placement.set_settings({"merge_after_seconds": 0, "split_load": 1_000_000_000, "rest_seconds": 0})
@@ -118,7 +118,7 @@ async def test_small_neighbours_are_merged_by_themselves_wherever_they_are() -> 
 async def test_neighbours_on_different_nodes_are_merged_on_request() -> None:
     async with running(nodes=4) as (cluster, http), cluster.client() as client:
         await client.put_many([(key_of(number), b"v") for number in range(10)])
-        placement = next(node.admin.placement for node in cluster.nodes.values() if node.host.leads(1))
+        placement = next(node.admin.placement for node in cluster.nodes.values() if node.multiraft.leads(1))
         await placement.set_settings({"rebalance": False})
         status, answer = await ask_split(http, cluster, "n1", 2, at=key_of(5))
         assert status == 200, answer

@@ -212,7 +212,7 @@ async def test_a_node_serves_while_its_policy_waits_for_the_disk(monkeypatch):
 async def test_a_node_serves_while_its_cluster_version_waits_for_the_disk(monkeypatch):
     """It must store nothing meanwhile, or a restart could find entries of a feature that is turned off."""
     async with running(nodes=1) as (cluster, http), cluster.client() as kv:
-        environment, disk, threads = cluster.nodes["n1"].host.environment, threading.Event(), []
+        environment, disk, threads = cluster.nodes["n1"].multiraft.environment, threading.Event(), []
         await kv.put("k", "old")
 
         def stalled(*arguments, write=journaled_env._write_put):

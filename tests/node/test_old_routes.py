@@ -67,7 +67,7 @@ async def old_client(cluster: LocalCluster) -> tuple[Client, list[Request]]:
 
 async def moved_to(cluster: LocalCluster, name: str) -> bool:
     """Whether rebalancing has moved replicas to the new node."""
-    return len(cluster.nodes[name].host.core.replicas) > 1
+    return len(cluster.nodes[name].multiraft.core.replicas) > 1
 
 
 async def split(cluster: LocalCluster, shard: int, cut: bytes) -> int:

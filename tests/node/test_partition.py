@@ -12,7 +12,7 @@ import pytest
 
 from kvstore.base.errors import Unavailable
 from kvstore.server.gossip.leader_hints import LeaderHints
-from kvstore.server.multiraft.driver import HostDriver
+from kvstore.server.multiraft.driver import MultiRaft
 from kvstore.server.replica.apply import Applier
 from kvstore.server.transport.protocol import GroupMessage
 from kvstore.testing import LocalCluster
@@ -21,15 +21,15 @@ from tests.node.serving import FAST, running, url
 
 def isolate(cluster: LocalCluster, name: str, monkeypatch: pytest.MonkeyPatch) -> None:
     """Drop all Raft messages to and from the node until the patch is undone."""
-    hosts = {node.host: one for one, node in cluster.nodes.items()}
+    hosts = {node.multiraft: one for one, node in cluster.nodes.items()}
     own = cluster.nodes[name].admin.status()["node_id"]
-    take = HostDriver.on_messages
+    take = MultiRaft.on_messages
 
-    def on_messages(host: HostDriver, node: str, messages: list[GroupMessage]) -> None:
-        if hosts.get(host) != name and node != own:
-            take(host, node, messages)
+    def on_messages(multiraft: MultiRaft, node: str, messages: list[GroupMessage]) -> None:
+        if hosts.get(multiraft) != name and node != own:
+            take(multiraft, node, messages)
 
-    monkeypatch.setattr(HostDriver, "on_messages", on_messages)
+    monkeypatch.setattr(MultiRaft, "on_messages", on_messages)
     monkeypatch.setattr(LeaderHints, "receive", lambda *_: None)  # or gossip would reveal the new leader
 
 
@@ -112,11 +112,11 @@ async def test_a_shard_without_a_leader_leaves_nodes_partially_ready(monkeypatch
             assert response.status < 300
         async with cluster.client(keyspace="other") as other:
             await other.put("k", "v")
-        take = HostDriver.on_messages
+        take = MultiRaft.on_messages
         monkeypatch.setattr(
-            HostDriver,
+            MultiRaft,
             "on_messages",
-            lambda host, node, all_: take(host, node, [one for one in all_ if one.group != 2]),
+            lambda multiraft, node, all_: take(multiraft, node, [one for one in all_ if one.group != 2]),
         )
         async with http.put(url(cluster, "n1", "/v1/kv/default/k?timeout_ms=300"), data=b"wakes the shard"):
             pass
@@ -136,7 +136,7 @@ async def test_stopped_replica_is_reported_and_its_node_still_answers_for_the_sh
         def broken(applier, replica, state, entry, stamp, writes, own):
             """Fails in whichever replica proposed the put, since a slow machine may have changed the leader."""
             if replica.group == 2 and own is not None and any(one.operations for one in writes) and not stopped:
-                stopped.extend(name for name, node in cluster.nodes.items() if node.host.core.applier is applier)
+                stopped.extend(name for name, node in cluster.nodes.items() if node.multiraft.core.applier is applier)
                 replica.proposals.put_back(own)
                 raise AssertionError("made up")
             return apply_writes(applier, replica, state, entry, stamp, writes, own)
@@ -172,7 +172,7 @@ async def test_leadership_is_not_transferred_to_an_unresponsive_node(monkeypatch
         leader = await cluster.leader()
         silent = next(name for name in cluster.nodes if name != leader)
         node = cluster.nodes[leader]
-        replica = node.host.core.replicas[2]
+        replica = node.multiraft.core.replicas[2]
         place = next(
             one.replica_id
             for one in (replica.state.descriptor.replicas if replica.state else ())

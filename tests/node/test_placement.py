@@ -52,7 +52,7 @@ def admin_of(cluster: LocalCluster) -> Any:
 def voters(cluster: LocalCluster, shard: int) -> set[str]:
     """Return the names of the shard's voters according to its leader, or an empty set during a membership change."""
     for node in cluster.nodes.values():
-        if node.host.leads(shard):
+        if node.multiraft.leads(shard):
             (row,) = [row for row in node.admin.shards() if row["id"] == shard]
             learners = [place for place in row["replicas"] if place["role"] != "voter"]
             return set() if row["joint"] or learners else {place["node"] for place in row["replicas"]}
@@ -75,7 +75,7 @@ async def test_reads_and_writes_need_no_driver() -> None:
             return len(voters(cluster, 1)) == 5 and len(voters(cluster, 2)) == 3
 
         async def driverless() -> bool:
-            return not any(node.host.leads(1) for node in cluster.nodes.values())
+            return not any(node.multiraft.leads(1) for node in cluster.nodes.values())
 
         await cluster.until(placed)
         dead = set(cluster.nodes) - voters(cluster, 2) | {await cluster.leader(2)}
@@ -97,10 +97,10 @@ async def test_a_node_that_leads_thousands_of_shards_is_heard(cluster: LocalClus
     """If its large report were rejected, the driver would assume it leads nothing and keep moving leaders to it."""
     driver = await cluster.leader(META_SHARD)
     other = next(node for name, node in cluster.nodes.items() if name != driver)
-    descriptor = cluster.nodes[driver].host.core.replicas[META_SHARD].leads
+    descriptor = cluster.nodes[driver].multiraft.core.replicas[META_SHARD].leads
     assert descriptor is not None
-    long_ago = ShardReport(descriptor, other.host.environment.node, 0, False, 1 << 20, 0, 0)
-    report = NodeReport(other.host.environment.node, False, 1 << 40, 1 << 30, (long_ago,) * 10_000)
+    long_ago = ShardReport(descriptor, other.multiraft.environment.node, 0, False, 1 << 20, 0, 0)
+    report = NodeReport(other.multiraft.environment.node, False, 1 << 40, 1 << 30, (long_ago,) * 10_000)
 
     async def heard() -> bool:
         return not (await other.admin.placement.send_report(pack(report))).full
@@ -204,7 +204,7 @@ async def test_the_next_driver_reports_what_operators_there_were(cluster: LocalC
 
     await cluster.until(ended)
     await admin_of(cluster).undrain(victim)
-    meta = cluster.nodes[driver].host.core.replicas[1]
+    meta = cluster.nodes[driver].multiraft.core.replicas[1]
 
     async def written() -> bool:
         assert meta.state is not None
@@ -306,7 +306,7 @@ def led(cluster: LocalCluster) -> dict[int, str]:
     return {
         shard: name
         for name, node in cluster.nodes.items()
-        for shard, replica in node.host.core.replicas.items()
+        for shard, replica in node.multiraft.core.replicas.items()
         if replica.leads is not None
     }
 

@@ -12,9 +12,9 @@ from tests.node.simulated import simulated_nodes
 @simulated_nodes()
 async def test_every_node_stays_ready(nodes):
     async def transfer(node):
-        replica = node.host.core.replicas[DEFAULT_SHARD]
+        replica = node.multiraft.core.replicas[DEFAULT_SHARD]
         replica.raw.transfer_leader(min(set(replica.raw.conf_state.voters) - {replica.replica_id}))
-        node.host.mark(replica)
+        node.multiraft.mark(replica)
 
     first, probes = nodes.leader(), []
     await nodes.on(first, transfer)

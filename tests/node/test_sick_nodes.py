@@ -11,7 +11,7 @@ import pytest
 from jepsen.sim import sync_client
 from kvstore.base.errors import Conflict, KVError, NotFound, Unavailable
 from kvstore.base.ids import DEFAULT_SHARD, META_SHARD
-from kvstore.server.multiraft.driver import HostDriver
+from kvstore.server.multiraft.driver import MultiRaft
 from kvstore.server.multiraft.health.monitor import HealthMonitor
 from kvstore.server.placement.driver import PlacementDriver
 from kvstore.testing.polling import until
@@ -39,14 +39,14 @@ async def test_a_node_whose_state_file_stalls_gives_way(nodes):
 @simulated_nodes()
 async def test_nothing_moves_if_every_state_file_stalls(nodes):
     leader = nodes.leader()
-    term = nodes[leader].host.core.replicas[DEFAULT_SHARD].raw.term
+    term = nodes[leader].multiraft.core.replicas[DEFAULT_SHARD].raw.term
     for name in nodes.names:
         nodes.stall_state(name)
     await nodes.put(leader)
     await asyncio.sleep(70)
     for name in nodes.names:
         assert (nodes.ailments(name), await nodes.ready(name)) == (["slow_flush"], True)
-    assert nodes[leader].host.core.replicas[DEFAULT_SHARD].raw.term == term
+    assert nodes[leader].multiraft.core.replicas[DEFAULT_SHARD].raw.term == term
 
 
 @pytest.mark.slow
@@ -89,17 +89,17 @@ async def test_a_transfer_is_refused_exactly_if_its_target_would_undo_it(nodes):
     await until(lambda: nodes.leader() not in (sick, None), seconds=5)
 
     for name in nodes.but(sick):  # no node is healthier
-        nodes[name].host.health._wrong_clock = lambda: "its clock is off too"
+        nodes[name].multiraft.health._wrong_clock = lambda: "its clock is off too"
     await asyncio.sleep(3)
     await transfer(sick)
 
     for name in nodes.but(sick):
-        del nodes[name].host.health._wrong_clock
+        del nodes[name].multiraft.health._wrong_clock
     await until(lambda: nodes.leader() not in (sick, None), seconds=5)
     nodes[sick].clock.offset_ms = 0
-    nodes[sick].host.health._slow_log = lambda _: "a log write has waited"
+    nodes[sick].multiraft.health._slow_log = lambda _: "a log write has waited"
     await asyncio.sleep(2)
-    del nodes[sick].host.health._slow_log
+    del nodes[sick].multiraft.health._slow_log
     await asyncio.sleep(2)
     assert nodes.ailments(sick) == ["slow_log"]  # but it is over
     await transfer(sick)
@@ -112,14 +112,14 @@ async def test_a_transfer_to_a_node_that_cannot_take_over_stops_no_write(nodes, 
     await nodes.on("n1", lambda node: node.admin.placement.set_settings({"rebalance": False}))
     leader = nodes.leader()
     target = nodes.but(leader, nodes.leader(META_SHARD))[0]
-    applier = nodes[target].host.core.applier
+    applier = nodes[target].multiraft.core.applier
     applier.apply_committed = lambda *_, **__: None
     await nodes.put(leader)
     if trouble == "does not answer":
         nodes.cluster.pause(target)
     refused = asyncio.ensure_future(nodes.on(leader, lambda node: node.admin.transfer(DEFAULT_SHARD, target)))
     while not refused.done():
-        assert not nodes[leader].host.core.replicas[DEFAULT_SHARD].raw.status().transfer_target
+        assert not nodes[leader].multiraft.core.replicas[DEFAULT_SHARD].raw.status().transfer_target
         await asyncio.sleep(0.01)
     with pytest.raises(Unavailable, match=f"{target} ({trouble}|has not answered)") as caught:
         await refused
@@ -141,14 +141,14 @@ async def test_a_node_with_a_backlog_to_apply_is_not_ready_after_a_start_and_is_
     await nodes.on("n1", lambda node: node.admin.placement.set_settings({"rebalance": False}))
     leader = nodes.leader()
     behind = nodes.but(leader)[which]
-    applier = nodes[behind].host.core.applier
+    applier = nodes[behind].multiraft.core.applier
     apply = applier.apply_committed
     applier.apply_committed = lambda one, **options: one.group == DEFAULT_SHARD or apply(one, **options)
     await nodes.put(leader)
     await asyncio.sleep(2.5)
     nodes[behind].admin._readiness._has_caught_up = False
     assert not await nodes.ready(behind)
-    await nodes.on(leader, lambda node: node.host.hand_over())
+    await nodes.on(leader, lambda node: node.multiraft.hand_over())
     assert nodes.leader() == nodes.but(leader, behind)[0]
     del applier.apply_committed
     await nodes.put(leader)
@@ -236,7 +236,7 @@ async def test_a_blocking_client_resumes_as_soon(nodes):
 
 
 def terms(nodes):
-    return max(nodes[name].host.core.replicas[DEFAULT_SHARD].raw.term for name in nodes.names)
+    return max(nodes[name].multiraft.core.replicas[DEFAULT_SHARD].raw.term for name in nodes.names)
 
 
 async def pause_leader(nodes, seconds):
@@ -313,7 +313,7 @@ async def test_nothing_moves_if_all_links_are_slow(nodes):
 async def test_each_node_is_tried_once_if_any_leader_fills_its_links(nodes):
     await nodes.on("n1", lambda node: node.admin.placement.set_settings({"rebalance": False}))
     before = terms(nodes)
-    nodes.delay_output(lambda name: 0.6 * nodes[name].host.leads(DEFAULT_SHARD))
+    nodes.delay_output(lambda name: 0.6 * nodes[name].multiraft.leads(DEFAULT_SHARD))
     await asyncio.sleep(200)
     assert terms(nodes) == before + 2
     assert [nodes.health(name)["state"] for name in nodes.names] == ["healthy"] * 3
@@ -410,7 +410,7 @@ async def test_the_store_keeps_the_time_of_most_clocks(nodes, offset_ms):
         await asyncio.sleep(0.25)
         assert abs((await nodes.put(sick)).stamp - right.wall_ms()) < 100
     assert (nodes.ailments(sick), nodes.led_by(sick)) == (["clock"], [])
-    assert abs(nodes[sick].host.environment.cluster_time.clock.wall_ms() - right.wall_ms()) < 100
+    assert abs(nodes[sick].multiraft.environment.cluster_time.clock.wall_ms() - right.wall_ms()) < 100
     nodes[sick].clock.offset_ms = 0
     await until(lambda: nodes.health(sick)["state"] == "recovering", seconds=2)
     await until(lambda: nodes.health(sick)["state"] == "healthy", seconds=7)
@@ -431,9 +431,9 @@ async def test_replicas_leave_a_full_disk_and_stay_away(nodes):
     full = nodes.leader()
     nodes.cluster.machines[full].full = True
     await until(lambda: not nodes.led_by(full), seconds=3)
-    await until(lambda: not nodes[full].host.core.replicas, seconds=30)
+    await until(lambda: not nodes[full].multiraft.core.replicas, seconds=30)
     await asyncio.sleep(20)
-    assert (nodes.ailments(full), nodes[full].host.core.replicas) == (["disk_full"], {})
+    assert (nodes.ailments(full), nodes[full].multiraft.core.replicas) == (["disk_full"], {})
     await nodes.put(full)
 
 
@@ -442,7 +442,7 @@ async def test_replicas_leave_a_full_disk_and_stay_away(nodes):
 async def test_a_node_is_not_ready_while_a_route_names_a_dead_leader(nodes):
     await nodes.create("second", "n1")
     await asyncio.sleep(5)
-    shard = max(group for name in nodes.names for group in nodes[name].host.core.replicas)
+    shard = max(group for name in nodes.names for group in nodes[name].multiraft.core.replicas)
     await nodes.on("n1", lambda node: node.admin.placement.set_settings({"rebalance": False}))
     spared = [name for name in nodes.holders(shard) if name != nodes.leader(shard)]
     doomed = [nodes.leader(shard), min(spared, key=lambda name: name in nodes.holders())]
@@ -466,20 +466,20 @@ async def test_can_stop_knows_of_a_failure_at_once(nodes, fault):
 @pytest.mark.slow
 @simulated_nodes()
 async def test_a_restarted_node_counts_only_once_it_has_caught_up(nodes, monkeypatch):
-    leader, on_messages = nodes.leader(), HostDriver.on_messages
+    leader, on_messages = nodes.leader(), MultiRaft.on_messages
     late, other = nodes.but(leader)
 
-    def without_entries(host, node, messages):
-        if host.environment.config.name == late:
+    def without_entries(multiraft, node, messages):
+        if multiraft.environment.config.name == late:
             messages = [
                 one for one in messages if one.group != DEFAULT_SHARD or not getattr(one.message, "entries", ())
             ]
-        on_messages(host, node, messages)
+        on_messages(multiraft, node, messages)
 
     assert await nodes.cluster.stop(late)
     await nodes.put(leader)
     with monkeypatch.context() as slow_link:
-        slow_link.setattr(HostDriver, "on_messages", without_entries)
+        slow_link.setattr(MultiRaft, "on_messages", without_entries)
         await nodes.cluster.start_until_it_serves(late, forget=None)
         await asyncio.sleep(15)
         assert await nodes.ready(late, partial=True)
@@ -496,12 +496,12 @@ async def test_a_restarted_node_counts_only_once_it_has_caught_up(nodes, monkeyp
 async def test_a_new_driver_decides_nothing_about_a_shard_that_it_has_not_heard_of(nodes, monkeypatch, unreported):
     await nodes.on("n1", lambda node: node.admin.placement.set_settings({"rebalance": False}))
     await nodes.on("n1", lambda node: node.admin.keyspaces.create("single", 1))
-    shard = max(group for name in nodes.names for group in nodes[name].host.core.replicas)
+    shard = max(group for name in nodes.names for group in nodes[name].multiraft.core.replicas)
     (holder,) = nodes.holders(shard)
     hear = PlacementDriver.hear
 
     def hear_less(driver, report):
-        if unreported == "node" and report.node == nodes[holder].host.environment.node:
+        if unreported == "node" and report.node == nodes[holder].multiraft.environment.node:
             return False
         led = tuple(one for one in report.led if one.descriptor.id != shard)
         return hear(driver, msgspec.structs.replace(report, led=led))

@@ -64,7 +64,7 @@ async def test_the_quota_follows_splits_and_deletes_and_needs_no_leader():
         await kv.put_many({f"k{number:02}": b"x" * 993 for number in range(100)})
         leader = cluster.nodes[await cluster.leader()]
         await wait_for_usage(cluster, 100_000)
-        leader.host.core.replicas[2].state.grow(70_000)  # as a wrong estimate would
+        leader.multiraft.core.replicas[2].state.grow(70_000)  # as a wrong estimate would
         await leader.admin.split(2, b"k50")
         assert await put_on_every_node(cluster, http) == {(507, "quota_exceeded", True)}
         put, deleted = await asyncio.gather(kv.put("k00", "v"), kv.delete("k01"), return_exceptions=True)

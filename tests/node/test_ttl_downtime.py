@@ -233,7 +233,7 @@ async def test_a_reboot_counts_in_the_middle_of_a_split_or_merge(nodes, monkeypa
                 patch.setattr(ShardMerge, "finish", stuck)
                 nodes.cluster.machines["n1"].process.spawn(nodes["n1"].admin.merge(DEFAULT_SHARD), "merge")
                 await asyncio.sleep(2)
-                assert any(one.is_frozen for one in nodes["n1"].host.core.replicas.values())
+                assert any(one.is_frozen for one in nodes["n1"].multiraft.core.replicas.values())
         if step == "rollback":
             monkeypatch.setattr(ShardMerge, "_lagging", lambda *_: "n1")
         await outage(nodes, 30, reboots=True)

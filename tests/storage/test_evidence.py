@@ -225,4 +225,4 @@ async def test_a_node_that_cannot_see_its_member_file_refuses_to_start():
         await cluster.stop("n1")
         with blind_to(cluster.folder / "n1/MEMBER", errno.ESTALE), pytest.raises(StartRefused, match="can't read"):
             await cluster.start("n1")
-        assert not (await cluster.start("n1")).host.environment.disk_health.findings
+        assert not (await cluster.start("n1")).multiraft.environment.disk_health.findings

@@ -47,7 +47,7 @@ async def test_the_connections_whose_last_large_message_is_oldest_end_first():
 async def test_clients_whose_streams_end_lose_no_write_and_no_event(pki):
     async with LocalCluster(1, **pki.settings) as cluster:
         node = cluster.nodes["n1"]
-        memory = node.host.environment.memory
+        memory = node.multiraft.environment.memory
         async with cluster.client() as writer, cluster.client() as reader, reader.watch(prefix="k") as watch:
             await writer.put("k0", VALUE)
             assert (await anext(watch)).key == b"k0"
@@ -64,7 +64,7 @@ async def test_clients_whose_streams_end_lose_no_write_and_no_event(pki):
 
 async def test_a_rest_watch_ends(pki):
     async with LocalCluster(1, **pki.settings) as cluster, cluster.client() as kv, aiohttp.ClientSession() as http:
-        memory = cluster.nodes["n1"].host.environment.memory
+        memory = cluster.nodes["n1"].multiraft.environment.memory
         async with http.get(f"https://{cluster.address('n1')}/v1/watch/default", ssl=pki.context()) as response:
             await kv.put("k", VALUE)
             received = b""

@@ -12,7 +12,12 @@ from tests.upgrade.programs import PREVIOUS, environment_of, program_of
 
 pytestmark = pytest.mark.slow
 
-REMOVED = ("kvstore.client.NodeTooOld", "Node.wait_stopped", "kvstore.testing.ProcessCluster.wait_replicated")
+REMOVED = (
+    "kvstore.client.NodeTooOld",
+    "Node.host",
+    "Node.wait_stopped",
+    "kvstore.testing.ProcessCluster.wait_replicated",
+)
 """With their members. One that the manual of that release shows needs an upgrade step in the changelog."""
 
 

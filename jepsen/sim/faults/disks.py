@@ -204,7 +204,7 @@ class BadPage(Fault):
         if self.rng.random() < 0.3 or not machine.serves:
             self.cluster.kill(name)
         if machine.node is not None:
-            self._scrubbing = machine.node, machine.node.host.environment.disk_health.scrub_passes
+            self._scrubbing = machine.node, machine.node.multiraft.environment.disk_health.scrub_passes
         effect, keys = damage_page(env, earlier, self.rng)
         return [name, "running" if machine.running else "killed", which, effect, [key.hex() for key in keys]]
 
@@ -220,7 +220,7 @@ class BadPage(Fault):
         machine = self.cluster.machines[name]
         if machine.node is None or not machine.serves:
             return f"{name} does not start after its damage"
-        health, (node, passes) = machine.node.host.environment.disk_health, self._scrubbing
+        health, (node, passes) = machine.node.multiraft.environment.disk_health, self._scrubbing
         if health.scrub_passes < (passes + 2 if machine.node is node else 1):  # one may have been in flight
             return f"{name} has not finished a scrub since its damage"
         return next((f"{name} has not repaired {finding}" for finding in health.unrepaired()), None)

@@ -187,7 +187,7 @@ class Rollback(Fault):
         found: set[bytes] = set()
         for start in (keyspace_prefix(DEFAULT_KEYSPACE) + prefix for prefix in PREFIXES):
             with contextlib.suppress(DamagedRecord):
-                store = node.host.environment.state_store
+                store = node.multiraft.environment.state_store
                 pairs, _ = store.scan(start, start + b"~", limit=SCAN_KEYS, bytes_max=SCAN_BYTES)
                 found.update(key.removeprefix(keyspace_prefix(DEFAULT_KEYSPACE)) for key, _ in pairs)
         return found

@@ -230,7 +230,7 @@ async def _serve(
         return
     starting.result()
     node.metrics.add_gauge("kvstore_output_dropped_lines", lambda: {"": dropped_lines()})
-    memory = node.host.environment.memory
+    memory = node.multiraft.environment.memory
     memory.anonymous_bytes = anonymous_bytes
     end_collector = Collector(node.metrics.gc_seconds.observe).begin()
     guard.limit(SERVING_CPU_SECONDS)

@@ -82,7 +82,7 @@ async def attend(node: Node) -> None:
 
 
 async def _register(node: Node) -> None:
-    node_id, labels = node.host.environment.node, dict(node.config.labels)
+    node_id, labels = node.multiraft.environment.node, dict(node.config.labels)
     while True:
         with suppress(KVError):
             await node.admin.join(name=node.name, node_id=node_id, address=node.address, labels=labels)

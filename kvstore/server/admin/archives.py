@@ -44,7 +44,7 @@ from kvstore.server.meta.archives import (
 )
 from kvstore.server.meta.keyspaces import numbers_of, read_keyspaces
 from kvstore.server.meta.policy import Tenant, read_site, read_tenants
-from kvstore.server.multiraft.driver import HostDriver
+from kvstore.server.multiraft.driver import MultiRaft
 from kvstore.server.state.shard import ShardState
 
 logger = logging.getLogger(__name__)
@@ -56,10 +56,10 @@ class ArchiveAdmin:
     """Implements `service.protocol.Archives`."""
 
     def __init__(
-        self, host: HostDriver, node: NodeAccess, policy: PolicyAdmin, numbers: Callable[[], Mapping[str, int]]
+        self, multiraft: MultiRaft, node: NodeAccess, policy: PolicyAdmin, numbers: Callable[[], Mapping[str, int]]
     ) -> None:
-        self._host = host
-        self._environment = host.environment
+        self._multiraft = multiraft
+        self._environment = multiraft.environment
         self._node = node
         self._policy = policy
         self._all_numbers = numbers
@@ -129,7 +129,7 @@ class ArchiveAdmin:
         return [describe(location, record, names, now_ms) for location, record in read_archives(meta).items()]
 
     def _local_rows(self) -> list[documents.Archive]:
-        meta = self._host.core.replicas.get(META_SHARD)
+        meta = self._multiraft.core.replicas.get(META_SHARD)
         if meta is None or meta.state is None:
             return []
         try:

@@ -27,7 +27,7 @@ from kvstore.server.meta.desired_state import setting_key
 from kvstore.server.meta.keyspace_tombstones import deleted_in, read_deleted
 from kvstore.server.meta.keyspaces import keyspace_key, read_keyspaces
 from kvstore.server.meta.policy import Policy, Tenant
-from kvstore.server.multiraft.driver import HostDriver
+from kvstore.server.multiraft.driver import MultiRaft
 from kvstore.server.placement.replica_gc import NAMED_MAX, is_leaderless
 from kvstore.server.recovery.findings import listing
 from kvstore.server.router.router import ShardRouter
@@ -42,9 +42,9 @@ QUERIED_NODES_MAX = 8  # per round
 
 class KeyspaceDeletion:
     def __init__(
-        self, host: HostDriver, node: NodeAccess, router: ShardRouter, peers: PeerClient, policy: PolicyAdmin
+        self, multiraft: MultiRaft, node: NodeAccess, router: ShardRouter, peers: PeerClient, policy: PolicyAdmin
     ) -> None:
-        self._host = host
+        self._multiraft = multiraft
         self._node = node
         self._router = router
         self._peers = peers
@@ -80,7 +80,7 @@ class KeyspaceDeletion:
 
     def _apply(self, numbers: set[int]) -> None:
         self._router.keyspaces.forget(numbers)
-        self._host.purge.add_keyspaces(numbers)
+        self._multiraft.purge.add_keyspaces(numbers)
 
     async def run(self) -> None:
         """Ask other nodes about empty, leaderless replicas, which do not know their keyspace without a snapshot.
@@ -88,33 +88,33 @@ class KeyspaceDeletion:
         Also ask while the meta leader has not confirmed this node's names. They are not stored outside the meta group,
         so a node that restarts while that has no majority could otherwise serve no named keyspace.
         """
-        environment = self._host.environment
+        environment = self._multiraft.environment
         while True:
             await asyncio.sleep(QUERY_SECONDS)
-            replicas = self._host.core.replicas.values() if environment.deleted_keyspaces else ()
+            replicas = self._multiraft.core.replicas.values() if environment.deleted_keyspaces else ()
             empty = [one.group for one in replicas if one.state is None and is_leaderless(one)]
             if empty or self._lacks_names():
                 await self._query_peers(empty[:NAMED_MAX])
 
     def _lacks_names(self) -> bool:
-        return not self._router.keyspaces.certain and META_SHARD not in self._host.core.replicas
+        return not self._router.keyspaces.certain and META_SHARD not in self._multiraft.core.replicas
 
     async def catch_up(self) -> None:
         """Before serving, ask other nodes for missed deletions. A shard whose majority was down would otherwise serve
         requests until the policy arrives. This is best effort, since a node must be able to start alone."""
-        states = [one.state for one in self._host.core.replicas.values() if one.state is not None]
+        states = [one.state for one in self._multiraft.core.replicas.values() if one.state is not None]
         if any(state.descriptor.keyspace > DEFAULT_KEYSPACE for state in states):
             await self._query_peers([], STARTUP_SECONDS)
 
     async def _query_peers(self, groups: list[int], seconds: float | None = None) -> None:
-        environment = self._host.environment
+        environment = self._multiraft.environment
 
         async def query(address: str) -> None:
             with contextlib.suppress(KVError):
                 response = await self._peers.admin(address, calls.deletions(groups=groups), seconds=seconds)
                 if response.cluster == self._policy.cache.cluster:  # another cluster may have taken the address
                     self._apply(set(response.keyspaces))
-                    self._host.purge.add_groups(response.groups)
+                    self._multiraft.purge.add_groups(response.groups)
                     self._router.keyspaces.learn(response.names)
 
         known = {*environment.config.join, *(place.address for place in environment.addresses.values())}
@@ -122,7 +122,7 @@ class KeyspaceDeletion:
         await asyncio.gather(*map(query, environment.rng.sample(others, min(len(others), QUERIED_NODES_MAX))))
 
     async def _deletions_here(self, *, groups: list[int]) -> calls.Deletions:
-        purged = list(filter(self._host.purge.is_purged, groups))
+        purged = list(filter(self._multiraft.purge.is_purged, groups))
         names = self._router.keyspaces.numbers()
         return calls.Deletions(self._policy.cache.cluster, sorted(self._router.keyspaces.deleted), purged, names)
 

@@ -41,7 +41,7 @@ from kvstore.server.meta.keyspaces import (
 from kvstore.server.meta.policy import Policy, Tenant, read_policy, read_site, read_tenants
 from kvstore.server.meta.policy_edits import new_tenant, settings_of
 from kvstore.server.meta.shard_ids import take_next
-from kvstore.server.multiraft.driver import HostDriver
+from kvstore.server.multiraft.driver import MultiRaft
 from kvstore.server.placement.model.founders import choose_founders
 from kvstore.server.placement.service import PlacementService
 from kvstore.server.router.router import ShardRouter
@@ -55,7 +55,7 @@ class KeyspaceAdmin:
 
     def __init__(
         self,
-        host: HostDriver,
+        multiraft: MultiRaft,
         node: NodeAccess,
         router: ShardRouter,
         peers: PeerClient,
@@ -63,17 +63,17 @@ class KeyspaceAdmin:
         *,
         placement_service: Callable[[], PlacementService],
     ) -> None:
-        self._host = host
+        self._multiraft = multiraft
         self._router = router
         self._node = node
         self._keyspaces = router.keyspaces
         self._peers = peers
         self._policy = policy
         self._placement_service = placement_service
-        self._founding = LateFounding(host)
+        self._founding = LateFounding(multiraft)
         self._lookups = KeyspaceLookups(router.keyspaces, self.all)
         self._creating = asyncio.Lock()  # concurrent creations would fail on the counters' compare-and-set
-        self.deletion = KeyspaceDeletion(host, node, router, peers, policy)
+        self.deletion = KeyspaceDeletion(multiraft, node, router, peers, policy)
         self.handlers = [
             calls.keyspaces.handled_by(self._list_here),
             calls.create_keyspace.handled_by(self._create_here),
@@ -97,7 +97,7 @@ class KeyspaceAdmin:
         With `restoring` among them, a new keyspace is closed from its first moment.
         """
         settings = dict(settings or {})
-        if not self._host.environment.cluster_version.allows(Feature.CLOSED_RESTORES):
+        if not self._multiraft.environment.cluster_version.allows(Feature.CLOSED_RESTORES):
             settings.pop("restoring", None)
         call = calls.create_keyspace(name=name, factor=factor, settings=settings or None)
         answer = await self._node.at_leader(META_SHARD, call)
@@ -247,10 +247,10 @@ class KeyspaceAdmin:
             policy = read_policy(self._meta())
             # Always 0 while the cluster has nodes that lack the argument.
             version = policy.version if record.number in policy.tenants else 0
-            if node == self._host.environment.node:
+            if node == self._multiraft.environment.node:
                 await self._found_here(record=encoded, policy=version)
                 return True
-            place = self._host.environment.address_of(node)
+            place = self._multiraft.environment.address_of(node)
             if place is None:
                 return False
             await self._peers.admin(place.address, calls.found_shard(record=encoded, policy=version))
@@ -262,8 +262,8 @@ class KeyspaceAdmin:
     async def _broadcast_name(self, record: KeyspaceRecord) -> None:
         """Send the name to all nodes so that it is usable at once. A node that misses it learns it from the reply to
         its next report."""
-        own = self._host.environment.node
-        addresses = [place.address for node, place in self._host.environment.addresses.items() if node != own]
+        own = self._multiraft.environment.node
+        addresses = [place.address for node, place in self._multiraft.environment.addresses.items() if node != own]
         call = calls.learn_keyspaces(numbers={record.name: record.number})
         requests = [self._peers.admin(address, call) for address in addresses]
         for error in await asyncio.gather(*requests, return_exceptions=True):

@@ -15,7 +15,7 @@ from kvstore.base.limits import KEYSPACE_PREFIX_BYTES
 from kvstore.base.shards import Route, ShardDescriptor
 from kvstore.server.admin.access import NodeAccess
 from kvstore.server.admin.peers import calls
-from kvstore.server.multiraft.driver import HostDriver
+from kvstore.server.multiraft.driver import MultiRaft
 from kvstore.server.placement.execution import shard_merge
 from kvstore.server.placement.execution.shard_merge import ShardMerge
 from kvstore.server.state.command import CommitMerge, PrepareMerge
@@ -36,8 +36,8 @@ _encode = msgspec.msgpack.Encoder().encode
 class MergeAdmin:
     """Merge operations and their peer API handlers. Implements `shard_merge.Neighbour`."""
 
-    def __init__(self, host: HostDriver, node: NodeAccess) -> None:
-        self._host = host
+    def __init__(self, multiraft: MultiRaft, node: NodeAccess) -> None:
+        self._multiraft = multiraft
         self._node = node
         self._tasks: dict[int, asyncio.Task[bool | None]] = {}  # by source
         self._freezing: set[int] = set()  # sources whose task starts once they are frozen
@@ -68,7 +68,7 @@ class MergeAdmin:
             del request  # break the reference cycle through its exception's traceback
 
     def _is_merged(self, target: Route, source: Route) -> bool:
-        (found, *_) = self._host.environment.find_routes(source.keyspace, [source.start]) or (source,)
+        (found, *_) = self._multiraft.environment.find_routes(source.keyspace, [source.start]) or (source,)
         return found.id == target.id and found.version > max(target.version, source.version)
 
     # -- on the source's leader --------------------------------------------------------------------------------------
@@ -104,7 +104,7 @@ class MergeAdmin:
 
     def resume_frozen(self) -> None:
         """Start a task for each frozen shard that is led here and has none."""
-        for group, replica in self._host.core.frozen.items():
+        for group, replica in self._multiraft.core.frozen.items():
             if group not in self._tasks and group not in self._freezing and replica.leads is not None:
                 self._start(group)
 
@@ -124,8 +124,8 @@ class MergeAdmin:
             return None
 
     def _merge_of(self, shard: int) -> ShardMerge:
-        rng = self._host.environment.rng
-        return ShardMerge(self._host, shard, self, jitter=lambda: rng.uniform(0.5, 1.5))
+        rng = self._multiraft.environment.rng
+        return ShardMerge(self._multiraft, shard, self, jitter=lambda: rng.uniform(0.5, 1.5))
 
     def _descriptor(self, shard: int) -> ShardDescriptor:
         """Return the shard's descriptor, or raise if it cannot be merged now."""
@@ -149,7 +149,7 @@ class MergeAdmin:
 
     async def bar(self, merging: Merging, source: ShardDescriptor) -> bool:
         start = merging.target_start[KEYSPACE_PREFIX_BYTES:]
-        routes = self._host.environment.find_routes(source.keyspace, [start])
+        routes = self._multiraft.environment.find_routes(source.keyspace, [start])
         if not routes:
             raise Unavailable(f"no known shard contains the start key of shard {merging.target}")
         call = calls.bar_merge(shard=routes[0].id, merging=_encode(merging).hex(), source=_encode(source).hex())
@@ -160,12 +160,14 @@ class MergeAdmin:
 
     async def _take_in_here(self, *, shard: int, commit: str) -> documents.Merge:
         command = _decode(commit, CommitMerge)
-        await shard_merge.step(self._host, self._node.led(shard), command)
+        await shard_merge.step(self._multiraft, self._node.led(shard), command)
         return {"shard": shard, "absorbed": command.source.id}
 
     async def _bar_here(self, *, shard: int, merging: str, source: str) -> calls.Barred:
         replica = self._node.led(shard)
-        merged = await shard_merge.bar(self._host, replica, _decode(merging, Merging), _decode(source, ShardDescriptor))
+        merged = await shard_merge.bar(
+            self._multiraft, replica, _decode(merging, Merging), _decode(source, ShardDescriptor)
+        )
         return calls.Barred(merged)
 
     async def close(self) -> None:

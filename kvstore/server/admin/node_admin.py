@@ -56,7 +56,7 @@ from kvstore.server.meta.member_status import Gossip
 from kvstore.server.meta.members import Records, read_records
 from kvstore.server.meta.policy_cache import PolicyCache
 from kvstore.server.multiraft.backup.pieces import ShardBackups
-from kvstore.server.multiraft.driver import HostDriver
+from kvstore.server.multiraft.driver import MultiRaft
 from kvstore.server.placement.coordinator import Coordinator
 from kvstore.server.placement.service import PlacementService
 from kvstore.server.replica.replica import Replica
@@ -70,7 +70,7 @@ class NodeAdmin:
 
     def __init__(
         self,
-        host: HostDriver,
+        multiraft: MultiRaft,
         router: ShardRouter,
         peers: PeerClient,
         *,
@@ -81,8 +81,8 @@ class NodeAdmin:
         remembered: Remembered,
         policy: PolicyCache,
     ) -> None:
-        self._host = host
-        self._environment = environment = host.environment
+        self._multiraft = multiraft
+        self._environment = environment = multiraft.environment
         self._router = router
         self._peers = peers
         self._gossip = gossip
@@ -90,25 +90,25 @@ class NodeAdmin:
         self._detours = Detours(environment, peers, router.forwarder, gossip)
         peers.deliver = self._detours.deliver
         self.policy = PolicyAdmin(environment, self, peers, gossip, policy)
-        self.retention = Retention(host, peers, self.policy.cache)
-        self.store_time = StoreTimeAdmin(host, self, router, peers, gossip, self.policy)
+        self.retention = Retention(multiraft, peers, self.policy.cache)
+        self.store_time = StoreTimeAdmin(multiraft, self, router, peers, gossip, self.policy)
         self.renewal_backlog = RenewalBacklog(router, peers)
-        self._catch_up = CatchUp(host, peers, gossip)
-        self.placement = PlacementAdmin(host, self, self._catch_up)
+        self._catch_up = CatchUp(multiraft, peers, gossip)
+        self.placement = PlacementAdmin(multiraft, self, self._catch_up)
         self.known_keyspaces = router.keyspaces
         self.keyspaces = KeyspaceAdmin(
-            host, self, router, peers, self.policy, placement_service=lambda: self.placement.placement_service
+            multiraft, self, router, peers, self.policy, placement_service=lambda: self.placement.placement_service
         )
         router.attach_directory(self.keyspaces)
-        self.backups = ShardBackups(host)
-        self.archives = ArchiveAdmin(host, self, self.policy, router.keyspaces.numbers)
-        self.sites = SiteAdmin(host, self, router, self.policy)
+        self.backups = ShardBackups(multiraft)
+        self.archives = ArchiveAdmin(multiraft, self, self.policy, router.keyspaces.numbers)
+        self.sites = SiteAdmin(multiraft, self, router, self.policy)
         self.credentials = CredentialAdmin(environment, self, self.policy, self.keyspaces)
         self.requirements = RequirementAdmin(environment, peers, self.members, remembered)
-        self.merges = MergeAdmin(host, self)
-        self.consistency = ConsistencyAdmin(host, peers, self.at_leader)
+        self.merges = MergeAdmin(multiraft, self)
+        self.consistency = ConsistencyAdmin(multiraft, peers, self.at_leader)
         self.observation = Observation(
-            host,
+            multiraft,
             environment,
             router,
             peers,
@@ -120,7 +120,7 @@ class NodeAdmin:
             started_ms=started_ms,
         )
         self._status = NodeStatus(
-            host,
+            multiraft,
             environment,
             router,
             gossip=gossip,
@@ -131,10 +131,10 @@ class NodeAdmin:
             cluster=cluster,
             started_ms=started_ms,
         )
-        self._readiness = Readiness(host, router, self._catch_up)
+        self._readiness = Readiness(multiraft, router, self._catch_up)
         self.duplicates = Duplicates(environment, gossip, cluster=cluster, started_ms=started_ms)
         self._membership: MembershipAdmin = MembershipAdmin(
-            host, environment, router, peers,
+            multiraft, environment, router, peers,
             node=self, placement=self.placement, gossip=gossip, duplicates=self.duplicates,
             cluster=cluster, founders=founders,
         )  # fmt: skip
@@ -147,7 +147,7 @@ class NodeAdmin:
     @cached_property
     def _shards(self) -> ShardAdmin:
         return ShardAdmin(
-            self._host, self._environment, self._router,
+            self._multiraft, self._environment, self._router,
             node=self, placement=self.placement, merges=self.merges, consistency=self.consistency,
             catch_up=self._catch_up,
         )  # fmt: skip
@@ -168,7 +168,7 @@ class NodeAdmin:
 
     @cached_property
     def tenants(self) -> TenantAdmin:
-        reports = TenantReports(self._host, self._router, self._peers, self._gossip, self.policy.cache)
+        reports = TenantReports(self._multiraft, self._router, self._peers, self._gossip, self.policy.cache)
         return TenantAdmin(self._environment, self, self.policy, reports, self._router.keyspaces.numbers)
 
     @cached_property
@@ -213,7 +213,7 @@ class NodeAdmin:
         why, unknown = "", False
         while (left := began + seconds - loop.time()) > 0:
             try:
-                if self._host.leads(shard):
+                if self._multiraft.leads(shard):
                     return call.decode_reply(await self.perform(call.operation.name, call.arguments))
                 leader = self.leader_address(shard)
                 if leader is None:
@@ -265,7 +265,7 @@ class NodeAdmin:
             raise Timeout(f"{operation} timed out; it may still complete") from None
         except DamagedRecord as error:
             # Handlers read the cluster's records directly, and any other shard through `reading`.
-            if (meta := self._host.core.replicas.get(META_SHARD)) is not None:
+            if (meta := self._multiraft.core.replicas.get(META_SHARD)) is not None:
                 meta.report_damage(error)
             message = "this node's copy of the cluster's records is damaged; try another node"
             raise Unavailable(message, definite=False) from None  # the handler may have written before it read
@@ -296,11 +296,11 @@ class NodeAdmin:
         return calls.MemberRecords(encode_records(records))
 
     def led(self, shard: int) -> Replica:
-        return self._host.led(shard)
+        return self._multiraft.led(shard)
 
     def require_quorum(self, shard: int) -> None:
         """Raise NotLeader unless this node leads and hears a quorum. A partitioned leader steps down only later."""
-        if not self._host.core.hibernation.sees_quorum(self.led(shard)):
+        if not self._multiraft.core.hibernation.sees_quorum(self.led(shard)):
             raise NotLeader(f"this node has lost contact with the majority of shard {shard}")
 
     def led_records(self) -> Records:

@@ -28,7 +28,7 @@ from kvstore.server.meta.keyspace_names import Keyspaces
 from kvstore.server.meta.keyspaces import KeyspaceRecord
 from kvstore.server.meta.members import MemberRecord
 from kvstore.server.meta.settings import DEFAULTS, NAMES
-from kvstore.server.multiraft.driver import HostDriver
+from kvstore.server.multiraft.driver import MultiRaft
 from kvstore.server.placement import forecast
 from kvstore.server.placement.execution.replica_change import ReplicaChange
 from kvstore.server.placement.large_groups import LargeGroups
@@ -62,8 +62,8 @@ class PlacementAdmin:
 
     placement_service: PlacementService
 
-    def __init__(self, host: HostDriver, node: PlacementAccess, catch_up: CatchUp) -> None:
-        self._host = host
+    def __init__(self, multiraft: MultiRaft, node: PlacementAccess, catch_up: CatchUp) -> None:
+        self._multiraft = multiraft
         self._catch_up = catch_up
         self._node = node
         self.handlers = [
@@ -83,8 +83,8 @@ class PlacementAdmin:
             calls.promote.handled_by(self._promote_here),
             calls.remove.handled_by(self._remove_here),
         ]
-        self.large_groups = LargeGroups(host.core.replicas)
-        host.environment.metrics.add_gauge("kvstore_key_group_bytes", self.large_groups.sizes)
+        self.large_groups = LargeGroups(multiraft.core.replicas)
+        multiraft.environment.metrics.add_gauge("kvstore_key_group_bytes", self.large_groups.sizes)
 
     # -- on any node -------------------------------------------------------------------------------------------------
 
@@ -141,7 +141,7 @@ class PlacementAdmin:
                 raise Unavailable(
                     f"operator {operator} is still moving shard {shard}: see kvctl operators", definite=False
                 )
-            await asyncio.sleep(self._host.environment.rng.uniform(0.1, 0.3))
+            await asyncio.sleep(self._multiraft.environment.rng.uniform(0.1, 0.3))
 
     async def drain(self, name: str, *, host: bool = False) -> documents.Drain:
         """Start moving all leaders and replicas off a node, or off every node of a host, and return the progress."""
@@ -289,8 +289,8 @@ class PlacementAdmin:
     def _is_cut_off(self, node: str) -> bool:
         """Whether the node has a meta replica but no connection to this leader. Usually it has just crashed, which
         gossip takes several seconds to confirm."""
-        connected = node != self._host.environment.node and node in self._node.led(META_SHARD).node_of.values()
-        return connected and not self._host.core.liveness.is_alive(node)
+        connected = node != self._multiraft.environment.node and node in self._node.led(META_SHARD).node_of.values()
+        return connected and not self._multiraft.core.liveness.is_alive(node)
 
     def may_give_up(self, node: str) -> bool:
         """See `PlacementDriver.may_give_up`."""
@@ -408,7 +408,7 @@ class PlacementAdmin:
         return self._shard_report(shard)
 
     def _change(self, shard: int, conf: int, seconds: float) -> ReplicaChange:
-        return ReplicaChange(self._host, shard, timeout_seconds=seconds, conf=conf)
+        return ReplicaChange(self._multiraft, shard, timeout_seconds=seconds, conf=conf)
 
     def _shard_report(self, shard: int) -> calls.Seen:
         """Report the shard with its load. If it appeared idle, the driver would move more load to its leader."""

@@ -9,15 +9,15 @@ from kvstore.server.admin.peers import calls
 from kvstore.server.admin.peers.peer_api import PeerClient
 from kvstore.server.meta.policy import Policy, Tenant
 from kvstore.server.meta.policy_cache import PolicyCache
-from kvstore.server.multiraft.driver import HostDriver
+from kvstore.server.multiraft.driver import MultiRaft
 from kvstore.server.replica.environment import KeyspaceSettings
 
 REPORT_SECONDS = 3.0
 
 
 class Retention:
-    def __init__(self, host: HostDriver, peers: PeerClient, cache: PolicyCache) -> None:
-        self._host = host
+    def __init__(self, multiraft: MultiRaft, peers: PeerClient, cache: PolicyCache) -> None:
+        self._multiraft = multiraft
         self._peers = peers
         self._cache = cache
         self.handlers = [calls.disk_full.handled_by(self._on_disk_full)]
@@ -32,23 +32,23 @@ class Retention:
             for number, one in policy.tenants.items()
         }
         known[SYSTEM_KEYSPACE] = None
-        self._host.environment.keyspace_settings = KeyspaceSettings(known, default)
+        self._multiraft.environment.keyspace_settings = KeyspaceSettings(known, default)
 
     async def run(self) -> None:
         """Report a full disk to the leaders of the local replicas. A full node gives up its own leaderships."""
-        environment = self._host.environment
+        environment = self._multiraft.environment
         while True:
             await asyncio.sleep(REPORT_SECONDS)
             if environment.disk_full:
-                leaders = {one.leader_node: None for one in self._host.core.replicas.values() if not one.is_leader}
+                leaders = {one.leader_node: None for one in self._multiraft.core.replicas.values() if not one.is_leader}
                 await asyncio.gather(*map(self._report, leaders))
 
     async def _report(self, leader: str | None) -> None:
-        environment = self._host.environment
+        environment = self._multiraft.environment
         if (place := environment.address_of(leader)) is not None:
             with contextlib.suppress(KVError):
                 await self._peers.admin(place.address, calls.disk_full(node=environment.node))
 
     async def _on_disk_full(self, *, node: str) -> None:
-        if node in self._host.environment.addresses:
-            self._host.core.upkeep.on_peer_full(node)
+        if node in self._multiraft.environment.addresses:
+            self._multiraft.core.upkeep.on_peer_full(node)

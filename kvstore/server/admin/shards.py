@@ -26,7 +26,7 @@ from kvstore.server.admin.peers import calls
 from kvstore.server.admin.peers.calls import CHANGE_SECONDS_MAX, META_TIMEOUT_MS
 from kvstore.server.admin.placement import PlacementAdmin
 from kvstore.server.meta.shard_ids import take_next
-from kvstore.server.multiraft.driver import HostDriver
+from kvstore.server.multiraft.driver import MultiRaft
 from kvstore.server.placement.execution.replica_change import ReplicaChange
 from kvstore.server.placement.execution.shard_split import ShardSplit, check_cut
 from kvstore.server.replica.environment import Environment
@@ -42,7 +42,7 @@ class ShardAdmin:
 
     def __init__(
         self,
-        host: HostDriver,
+        multiraft: MultiRaft,
         environment: Environment,
         router: ShardRouter,
         *,
@@ -52,7 +52,7 @@ class ShardAdmin:
         consistency: ConsistencyAdmin,
         catch_up: CatchUp,
     ) -> None:
-        self._host = host
+        self._multiraft = multiraft
         self._environment = environment
         self._router = router
         self._node = node
@@ -170,11 +170,11 @@ class ShardAdmin:
 
     async def _add_replica_here(self, *, shard: int, node: str, conf: int | None = None) -> documents.ReplicaAdded:
         node_id = self._node.node_id(node)
-        await ReplicaChange(self._host, shard, timeout_seconds=CHANGE_SECONDS_MAX, conf=conf).add(node_id)
+        await ReplicaChange(self._multiraft, shard, timeout_seconds=CHANGE_SECONDS_MAX, conf=conf).add(node_id)
         return {"shard": shard, "added": node}
 
     async def _remove_replica_here(self, *, shard: int, node: str, conf: int | None = None) -> documents.ReplicaRemoved:
-        change = ReplicaChange(self._host, shard, timeout_seconds=CHANGE_SECONDS_MAX, conf=conf)
+        change = ReplicaChange(self._multiraft, shard, timeout_seconds=CHANGE_SECONDS_MAX, conf=conf)
         await change.remove(self._node.node_id(node))
         return {"shard": shard, "removed": node}
 
@@ -188,10 +188,10 @@ class ShardAdmin:
         if place.replica_id == replica.replica_id:
             return {"shard": shard, "leader": node}
         progress = replica.raw.status().progress.get(place.replica_id)
-        if progress is None or not progress.is_active or self._host.core.liveness.is_gone(place.node):
+        if progress is None or not progress.is_active or self._multiraft.core.liveness.is_gone(place.node):
             # The attempt would block the shard's writes for an election timeout.
             raise Unavailable(f"{node} has not answered the leader of shard {shard} recently; check that it is up")
-        if lasting and self._host.health.would_undo_transfer(replica, place.replica_id):
+        if lasting and self._multiraft.health.would_undo_transfer(replica, place.replica_id):
             ailments = ", ".join(self._environment.health.peers[place.node].acute)
             raise NodeUnhealthy(f"{node} is unhealthy ({ailments}), and would pass on the leadership of shard {shard}")
         # Writes and renewals stop from here until the target leads and has applied the log, so it must be nearly there.
@@ -201,7 +201,7 @@ class ShardAdmin:
             replica.raw.transfer_leader(place.replica_id)
         except RaftError as error:
             raise Unavailable(str(error)) from None
-        self._host.mark(replica)
+        self._multiraft.mark(replica)
         target = place.replica_id
 
         def decided() -> bool:
@@ -209,7 +209,7 @@ class ShardAdmin:
             return not replica.raw.status().transfer_target if replica.is_leader else bool(replica.raw.leader_id)
 
         async with asyncio.timeout(META_TIMEOUT_MS / 1_000):
-            await self._host.until(decided)
+            await self._multiraft.until(decided)
         if replica.raw.leader_id != target:
             raise Unavailable(f"{node} did not become the leader; check that it is up and not far behind")
         return {"shard": shard, "leader": node}
@@ -222,7 +222,7 @@ class ShardAdmin:
         except ValueError:
             raise Invalid("the key is not hexadecimal") from None
         await self._consistency.rebuilds.check_split(shard)
-        done = await ShardSplit(self._host, shard, version=version).run(wanted, self._new_id, by_load=by_load)
+        done = await ShardSplit(self._multiraft, shard, version=version).run(wanted, self._new_id, by_load=by_load)
         return calls.Split(shard, done.child or None, done.key.hex())
 
     async def _new_id(self) -> int:

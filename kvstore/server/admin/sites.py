@@ -31,7 +31,7 @@ from kvstore.server.admin.policy import PolicyAdmin
 from kvstore.server.meta import standby
 from kvstore.server.meta.keyspaces import numbers_of, read_keyspaces
 from kvstore.server.meta.policy import Policy, Tenant, read_site
-from kvstore.server.multiraft.driver import HostDriver
+from kvstore.server.multiraft.driver import MultiRaft
 from kvstore.server.router.attempts import error_of_failure
 from kvstore.server.router.router import ShardRouter
 from kvstore.server.state.shard import ShardState
@@ -45,9 +45,9 @@ RETRY_SECONDS = 0.1
 class SiteAdmin:
     """Implements `service.protocol.Sites`."""
 
-    def __init__(self, host: HostDriver, node: NodeAccess, router: ShardRouter, policy: PolicyAdmin) -> None:
-        self._host = host
-        self._environment = host.environment
+    def __init__(self, multiraft: MultiRaft, node: NodeAccess, router: ShardRouter, policy: PolicyAdmin) -> None:
+        self._multiraft = multiraft
+        self._environment = multiraft.environment
         self._node = node
         self._router = router
         self._policy = policy
@@ -141,7 +141,7 @@ class SiteAdmin:
         return self._environment.cluster_time.clock.wall_ms()
 
     def _head(self) -> standby.Head:
-        meta = self._host.core.replicas.get(META_SHARD)
+        meta = self._multiraft.core.replicas.get(META_SHARD)
         if meta is None or meta.state is None:
             return standby.Head()
         try:

@@ -25,7 +25,7 @@ from kvstore.server.admin.peers.peer_api import PeerClient
 from kvstore.server.admin.policy import PolicyAdmin
 from kvstore.server.meta.member_status import Gossip
 from kvstore.server.meta.policy import Policy
-from kvstore.server.multiraft.driver import HostDriver
+from kvstore.server.multiraft.driver import MultiRaft
 from kvstore.server.replica.cluster_time import LAG_MS_MAX
 from kvstore.server.router.router import ShardRouter
 from kvstore.server.state.stamp import JUMP_MS
@@ -62,16 +62,16 @@ class StoreTimeAdmin:
 
     def __init__(
         self,
-        host: HostDriver,
+        multiraft: MultiRaft,
         node: NodeAccess,
         router: ShardRouter,
         peers: PeerClient,
         gossip: Gossip,
         policy: PolicyAdmin,
     ) -> None:
-        self._host = host
-        self._environment = host.environment
-        self._time = host.environment.cluster_time
+        self._multiraft = multiraft
+        self._environment = multiraft.environment
+        self._time = multiraft.environment.cluster_time
         self._node = node
         self._router = router
         self._peers = peers
@@ -182,7 +182,9 @@ class StoreTimeAdmin:
 
     async def _report_here(self) -> calls.TimeReport:
         time, last = self._time, self._time.corrections.last
-        led = [one for one in self._host.core.replicas.values() if one.leads is not None and one.group != META_SHARD]
+        led = [
+            one for one in self._multiraft.core.replicas.values() if one.leads is not None and one.group != META_SHARD
+        ]
         shards = [
             (one.group, one.stamp_now() - last.stamp_at(time.clock.wall_ms()), state.corrected.corrections.last.stamp)
             for one in led

@@ -19,7 +19,7 @@ from kvstore.server.admin.peers.peer_api import PeerClient
 from kvstore.server.meta.member_status import Gossip
 from kvstore.server.meta.policy import Tenant
 from kvstore.server.meta.policy_cache import PolicyCache
-from kvstore.server.multiraft.driver import HostDriver
+from kvstore.server.multiraft.driver import MultiRaft
 from kvstore.server.placement.execution.split_point import record_sizes
 from kvstore.server.quotas.overdraft import Overdrafts
 from kvstore.server.quotas.tenant_usage import LEASE_BYTES, Ledger, Meters, Report, ShardSize, Smoother, Usage
@@ -39,17 +39,17 @@ SLICE_PAUSE_SECONDS = 0.005
 
 class TenantReports:
     def __init__(
-        self, host: HostDriver, router: ShardRouter, peers: PeerClient, gossip: Gossip, policy: PolicyCache
+        self, multiraft: MultiRaft, router: ShardRouter, peers: PeerClient, gossip: Gossip, policy: PolicyCache
     ) -> None:
         self.meters = Meters()
-        self._host = host
+        self._multiraft = multiraft
         self._router = router
         self._peers = peers
         self._gossip = gossip
         self._policy = policy
         self._ledger = Ledger()
         self._overdrafts = Overdrafts()
-        self._metrics = host.environment.metrics
+        self._metrics = multiraft.environment.metrics
         self._operations, self._costs, self._bulk = Smoother(), Smoother(), Smoother()
         self._reported_at = self._full_at = self._summed_at = self._flushed_at = -math.inf
 
@@ -93,7 +93,7 @@ class TenantReports:
         quotas = self.quotas()
         sizes = [
             _size_of(replica, state)
-            for replica in self._host.core.replicas.values()
+            for replica in self._multiraft.core.replicas.values()
             if (state := replica.state) is not None and (full or state.descriptor.keyspace in quotas)
         ]
         seconds, self._reported_at = now - self._reported_at, now
@@ -103,7 +103,7 @@ class TenantReports:
         bulk = {number: (meter.bulk, 0) for number, meter in self.meters.items() if meter.bulk}
         numbers, watches = self._router.keyspaces.numbers(), self._metrics.gauge("kvstore_keyspace_watches")
         return Report(
-            self._host.environment.node,
+            self._multiraft.environment.node,
             sizes,
             self._operations.rates(operations, seconds),
             self._costs.rates(costs, seconds),
@@ -137,10 +137,10 @@ class TenantReports:
             near = usage.used_bytes + usage.unflushed_bytes >= quota
             if now - self._flushed_at >= (NEAR_QUOTA_FLUSH_SECONDS if near else FLUSH_SECONDS):
                 due.add(number)
-        led = (replica.state for replica in self._host.core.replicas.values() if replica.is_leader)
+        led = (replica.state for replica in self._multiraft.core.replicas.values() if replica.is_leader)
         if due and any(state is not None and state.dirty and state.descriptor.keyspace in due for state in led):
             self._flushed_at = now
-            self._host.environment.flush_wanted = True
+            self._multiraft.environment.flush_wanted = True
 
     # -- on the collector --------------------------------------------------------------------------------------------
 
@@ -177,8 +177,8 @@ class ShardRecount:
     Invariant: a count is used only if the shard did not change during the scan and has nothing left to flush.
     """
 
-    def __init__(self, host: HostDriver, keyspaces: Callable[[], Container[int]]) -> None:
-        self._host = host
+    def __init__(self, multiraft: MultiRaft, keyspaces: Callable[[], Container[int]]) -> None:
+        self._multiraft = multiraft
         self._keyspaces = keyspaces
         self._counted: dict[int, int] = {}  # the shard version, for groups that this node has led since their count
 
@@ -186,7 +186,7 @@ class ShardRecount:
         while True:
             await asyncio.sleep(RECOUNT_SECONDS)
             keyspaces = self._keyspaces()
-            led = [one for one in self._host.core.replicas.values() if one.is_leader] if keyspaces else []
+            led = [one for one in self._multiraft.core.replicas.values() if one.is_leader] if keyspaces else []
             self._counted = {one.group: self._counted[one.group] for one in led if one.group in self._counted}
             for replica in led:
                 if replica.state is not None and replica.state.descriptor.keyspace in keyspaces:
@@ -202,10 +202,10 @@ class ShardRecount:
         if state.dirty or self._counted.get(replica.group) == shard.version:
             return
         total, pause = 0, partial(asyncio.sleep, SLICE_PAUSE_SECONDS)
-        async for _, size in record_sizes(self._host.environment.state_store, shard.start, shard.end, pause):
+        async for _, size in record_sizes(self._multiraft.environment.state_store, shard.start, shard.end, pause):
             if not unchanged():
                 return
             total += size
-        if unchanged() and not self._host.flusher.in_flight:
+        if unchanged() and not self._multiraft.flusher.in_flight:
             state.grow(total - state.flushed_bytes)
             self._counted[replica.group] = shard.version

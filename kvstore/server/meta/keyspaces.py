@@ -25,7 +25,7 @@ from kvstore.base.shards import Replica, ShardDescriptor, keyspace_range
 from kvstore.operations import Cas
 from kvstore.server.meta.keyspace_tombstones import is_deleted
 from kvstore.server.meta.members import all_items
-from kvstore.server.multiraft.driver import HostDriver
+from kvstore.server.multiraft.driver import MultiRaft
 from kvstore.server.state.history import Settings
 from kvstore.server.state.shard import ShardState
 from raft import ConfState
@@ -85,27 +85,27 @@ def take_next_number(meta: ShardState, in_use: Iterable[int] = ()) -> tuple[int,
 class LateFounding:
     """Bootstraps the replicas of new keyspaces on a running node."""
 
-    def __init__(self, host: HostDriver) -> None:
-        self._host = host
+    def __init__(self, multiraft: MultiRaft) -> None:
+        self._multiraft = multiraft
 
     async def found(self, record: KeyspaceRecord) -> None:
         """Durably create the local replica, unless one exists or has existed. Raises Invalid."""
-        descriptor, host = record.descriptor(), self._host
-        if descriptor.replica_on(host.environment.node) is None:
+        descriptor, multiraft = record.descriptor(), self._multiraft
+        if descriptor.replica_on(multiraft.environment.node) is None:
             raise Invalid("this node is not one of the keyspace's founders")
         written: asyncio.Future[None] = asyncio.get_running_loop().create_future()
 
         def done() -> None:
-            host.schedule_iteration()
+            multiraft.schedule_iteration()
             if not written.done():
                 written.set_result(None)
 
-        if host.lifecycle.found_late(descriptor, record.conf_state(), etcd=record.etcd_settings, done=done):
+        if multiraft.lifecycle.found_late(descriptor, record.conf_state(), etcd=record.etcd_settings, done=done):
             await written
 
     def campaign(self, record: KeyspaceRecord) -> None:
         """Campaign at once on the first founder: a new group has no leader to wait for."""
-        replica = self._host.core.replicas.get(record.shard)
+        replica = self._multiraft.core.replicas.get(record.shard)
         if replica is not None and replica.replica_id == 1 and not (replica.raw.leader_id or replica.failed):
             replica.raw.campaign()
-            self._host.mark(replica)
+            self._multiraft.mark(replica)

@@ -17,5 +17,5 @@ Invariant: an iteration is synchronous; nothing awaits in the middle of a state 
 Invariant: messages that promise durability (`Ready.after_append`) are sent only after the log write completes.
 Invariant: a flush contains only entries that are durable in the local log, and a log is compacted only up to a flush.
 
-Before reordering `HostDriver._iterate`, read the contract in raft/__init__.py. Afterwards, run tests/crash.
+Before reordering `MultiRaft._iterate`, read the contract in raft/__init__.py. Afterwards, run tests/crash.
 """

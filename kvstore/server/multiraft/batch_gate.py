@@ -33,7 +33,7 @@ class _Destination:
 
 
 class BatchGate:
-    """One per node. `replicas` is the host's table, and `mark` schedules a replica for the next iteration."""
+    """One per node. `replicas` is the node's table, and `mark` schedules a replica for the next iteration."""
 
     def __init__(
         self, environment: Environment, replicas: Mapping[int, Replica], mark: Callable[[Replica], None]

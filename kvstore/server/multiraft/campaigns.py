@@ -100,7 +100,7 @@ class CampaignLimiter:
     __slots__ = ("_chosen", "_first", "_in_flight", "_replicas", "_rest", "_ticks")
 
     def __init__(self, replicas: Mapping[int, Replica]) -> None:
-        """`replicas` is the host's table, by group."""
+        """`replicas` is the node's table, by group."""
         self._replicas = replicas
         self._ticks = 0
         self._in_flight: dict[int, int] = {}  # group -> the tick at which its campaign began

@@ -82,7 +82,7 @@ class Effects(msgspec.Struct):
     touched: list[Replica] = []  # all that were dirty
 
 
-class HostCore:
+class MultiRaftCore:
     """The groups of one node. Synchronous; no I/O."""
 
     def __init__(self, environment: Environment) -> None:

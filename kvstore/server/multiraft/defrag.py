@@ -18,7 +18,7 @@ from kvstore.base import documents
 from kvstore.base.errors import DiskFull, KVError, Unavailable
 from kvstore.base.health import STALLS
 from kvstore.base.limits import DEFRAG_SECONDS_MAX
-from kvstore.server.multiraft.driver import HostDriver
+from kvstore.server.multiraft.driver import MultiRaft
 from kvstore.server.transport.quiet_log import QuietLog
 from kvstore.storage.defrag import CopyDamaged, copy_bytes, is_wasteful, require_space
 from kvstore.storage.disk_watch import DiskWatch
@@ -41,8 +41,8 @@ class Defragmenter:
     ask_peer: Callable[[str], Awaitable[bool]]
     """`is_busy` of the node at an address. Raises KVError. The admin layer sets it before `run`."""
 
-    def __init__(self, host: HostDriver, *, log: LmdbLogStore, state: LmdbStateStore, watch: DiskWatch) -> None:
-        self._host = host
+    def __init__(self, multiraft: MultiRaft, *, log: LmdbLogStore, state: LmdbStateStore, watch: DiskWatch) -> None:
+        self._multiraft = multiraft
         self._log, self._state = log, state
         self._stores: tuple[_Store, ...] = (log, state)
         self._watch = watch
@@ -56,7 +56,7 @@ class Defragmenter:
     @property
     def is_busy(self) -> bool:
         """Whether peers must wait. A copy that hangs does not hold them back for ever."""
-        return self._host.environment.clock.perf() < self._busy_until
+        return self._multiraft.environment.clock.perf() < self._busy_until
 
     async def defragment(self) -> documents.Defrag:
         """Wait for the next run, which concurrent callers share. Raises DiskFull, Unavailable."""
@@ -72,7 +72,7 @@ class Defragmenter:
         try:
             while True:
                 try:
-                    async with asyncio.timeout(CHECK_SECONDS * self._host.environment.rng.uniform(0.5, 1)):
+                    async with asyncio.timeout(CHECK_SECONDS * self._multiraft.environment.rng.uniform(0.5, 1)):
                         await self._requested.wait()
                 except TimeoutError:
                     await self._run_if_due()
@@ -89,7 +89,7 @@ class Defragmenter:
                     pending.set_result(Unavailable("the node is stopping"))
 
     async def _run_if_due(self) -> None:
-        clock, full = self._host.environment.clock, self._watch.full
+        clock, full = self._multiraft.environment.clock, self._watch.full
         if clock.perf() < self._rest_until:
             return
         try:
@@ -108,12 +108,12 @@ class Defragmenter:
         self._log.journaled.store_now()
         stores = [store for store in self._stores if is_wasteful(store.sizes())]
         if stores:
-            require_space(self._host.environment.config.data, min(map(_live_bytes, stores)))
+            require_space(self._multiraft.environment.config.data, min(map(_live_bytes, stores)))
         return stores
 
     def _for_filling_disk(self) -> list[_Store]:
         """The copy must not fill the disk, which would refuse writes and drop history."""
-        environment, room = self._host.environment, self._watch.spare_bytes
+        environment, room = self._multiraft.environment, self._watch.spare_bytes
         if not (environment.config.defrag_seconds and self._watch.filling) or self._state.is_copying:
             return []
         return [
@@ -127,7 +127,7 @@ class Defragmenter:
 
     @contextmanager
     def _while_busy(self) -> Iterator[None]:
-        self._busy_until = self._host.environment.clock.perf() + DEFRAG_SECONDS_MAX
+        self._busy_until = self._multiraft.environment.clock.perf() + DEFRAG_SECONDS_MAX
         try:
             yield
         finally:
@@ -135,14 +135,16 @@ class Defragmenter:
 
     async def _peers_allow(self, *, full: bool) -> bool:
         """A full disk does not wait for peers that are down or stalled: it already refuses writes."""
-        states = [one.state for one in self._host.core.replicas.values() if one.state is not None]
-        nodes = {place.node for state in states for place in state.descriptor.replicas} - {self._host.environment.node}
+        states = [one.state for one in self._multiraft.core.replicas.values() if one.state is not None]
+        nodes = {place.node for state in states for place in state.descriptor.replicas} - {
+            self._multiraft.environment.node
+        }
         answers = await asyncio.gather(*map(self._ask, sorted(nodes)))
         return True not in answers and (full or None not in answers)
 
     async def _ask(self, node: str) -> bool | None:
         """True if the node is busy, and otherwise None if its shards cannot count on it."""
-        environment = self._host.environment
+        environment = self._multiraft.environment
         if (place := environment.address_of(node)) is not None:
             with suppress(KVError):
                 if await self.ask_peer(place.address):
@@ -152,7 +154,7 @@ class Defragmenter:
         return None
 
     async def _run_automatically(self, stores: Sequence[_Store], *, full: bool) -> None:
-        environment = self._host.environment
+        environment = self._multiraft.environment
         began = environment.clock.perf()
         logger.info("defragmenting, because the disk is %s", "full" if full else "filling")
         environment.metrics.automatic_defrags += 1
@@ -172,7 +174,7 @@ class Defragmenter:
                 self._due_at |= dict.fromkeys(done, ended + environment.config.defrag_seconds)
 
     async def _on_request(self) -> documents.Defrag:
-        environment = self._host.environment
+        environment = self._multiraft.environment
         began = environment.clock.perf()
         with self._while_busy():
             await self._catch_up()
@@ -188,19 +190,19 @@ class Defragmenter:
 
     async def _flush(self) -> None:
         """Deleted keys free their pages only when flushed."""
-        environment = self._host.environment
+        environment = self._multiraft.environment
         environment.flush_wanted = True
-        await self._until(lambda: not (environment.flush_wanted or self._host.flusher.in_flight))
+        await self._until(lambda: not (environment.flush_wanted or self._multiraft.flusher.in_flight))
 
     async def _catch_up(self) -> None:
         """A follower may not have applied the delete or compaction that its caller has just seen succeed."""
-        running = [one for one in self._host.core.replicas.values() if one.state is not None and not one.failed]
+        running = [one for one in self._multiraft.core.replicas.values() if one.state is not None and not one.failed]
         logged = {one: one.raw.last_index for one in running if one.raw.leader_id}
         await self._until(lambda: all(one.raw.applied >= index for one, index in logged.items()))
 
     async def _until(self, is_done: Callable[[], bool]) -> None:
         """A busy node may always be flushing, and a shard may lose its majority, hence the deadline."""
-        environment = self._host.environment
+        environment = self._multiraft.environment
         deadline = environment.clock.perf() + FLUSH_SECONDS_MAX
         while not is_done():
             if environment.clock.perf() > deadline:
@@ -208,8 +210,8 @@ class Defragmenter:
             await asyncio.sleep(environment.config.tick_ms / 1_000)
 
     def _trim_logs(self) -> None:
-        require_space(self._host.environment.config.data, 0)  # shortening the logs writes, too
-        self._host.flusher.trim_logs()
+        require_space(self._multiraft.environment.config.data, 0)  # shortening the logs writes, too
+        self._multiraft.flusher.trim_logs()
 
     async def _rewrite(
         self,
@@ -219,10 +221,10 @@ class Defragmenter:
         is_wanted: Callable[[_Store], bool] = lambda store: True,
     ) -> int:
         # Flushes wait for the copy. If it is larger than the memory tables, a leader may have to refuse writes.
-        if sum(map(_live_bytes, stores)) <= self._host.environment.memory.table_bytes_max:
+        if sum(map(_live_bytes, stores)) <= self._multiraft.environment.memory.table_bytes_max:
             return await self._copy(stores, only_if_wasteful, is_wanted)
-        with self._host.health.without_new_leaders():  # or the placement driver would return them at once
-            await self._host.hand_over()
+        with self._multiraft.health.without_new_leaders():  # or the placement driver would return them at once
+            await self._multiraft.hand_over()
             return await self._copy(stores, only_if_wasteful, is_wanted)
 
     async def _copy(self, stores: Sequence[_Store], only_if_wasteful: bool, is_wanted: Callable[[_Store], bool]) -> int:
@@ -235,7 +237,7 @@ class Defragmenter:
             except KVError as error:
                 errors.append(error)
                 if isinstance(error, CopyDamaged):
-                    self._host.repairs.on_damage()
+                    self._multiraft.repairs.on_damage()
         if released:
             logger.info("defragmentation returned %d bytes to the file system", released)
             self._watch.on_space_released()

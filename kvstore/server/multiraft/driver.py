@@ -1,4 +1,4 @@
-"""The Ready loop: connects HostCore to timers, the log thread and the peer transport. Read core.py first.
+"""The Ready loop: connects MultiRaftCore to timers, the log thread and the peer transport. Read core.py first.
 
 Incoming events mark replicas dirty and schedule an iteration. The iteration sends messages, submits one log
 transaction, and then applies committed entries while disk and peers work.
@@ -20,7 +20,7 @@ from kvstore.base.errors import NotLeader, Unavailable
 from kvstore.base.health import Vitals
 from kvstore.server.multiraft.campaigns import CAMPAIGNS_PER_STEP, STEP_MS, Campaign, CampaignScheduler, Reason
 from kvstore.server.multiraft.commit_piggyback import PERIOD_SECONDS
-from kvstore.server.multiraft.core import HostCore, Persisted, removal_linger_ms
+from kvstore.server.multiraft.core import MultiRaftCore, Persisted, removal_linger_ms
 from kvstore.server.multiraft.damage.repair import Repairs
 from kvstore.server.multiraft.fail_stop import FailStopGuard
 from kvstore.server.multiraft.flush import Flusher
@@ -45,8 +45,8 @@ TRANSFER_SECONDS_MAX = 3.0
 TIMER_SECONDS_MIN = 0.001  # the resolution of the event loop's timers
 
 
-class HostObserver(Protocol):
-    """What the host reports to higher layers, at the end of an iteration: node/wiring."""
+class MultiRaftObserver(Protocol):
+    """What MultiRaft reports to higher layers, at the end of an iteration: node/wiring."""
 
     def on_leader_change(self) -> None:
         """The shards led here have changed, or their descriptors or terms."""
@@ -64,12 +64,12 @@ class HostObserver(Protocol):
         """The severity of the node's health record has changed."""
 
 
-class HostDriver:
-    """Runs a HostCore on the current event loop. It is the node's PeerHandler."""
+class MultiRaft:
+    """Runs a MultiRaftCore on the current event loop. It is the node's PeerHandler."""
 
     def __init__(self, environment: Environment, *, on_fatal: Callable[[BaseException], None]) -> None:
         self.environment = environment
-        self.core = HostCore(environment)
+        self.core = MultiRaftCore(environment)
         self.lifecycle = Lifecycle(self.core, environment)
         self.flusher = Flusher(self.core, environment, self.lifecycle.merge_apply)
         self.snapshots = Snapshots(self.core, environment, self.lifecycle, self.flusher, self.schedule_iteration)
@@ -78,7 +78,7 @@ class HostDriver:
         self.lag = LagMonitor(self.core.replicas, environment)
         self.repairs = Repairs(self.core, self.lifecycle, on_fatal)
         self.on_fatal = on_fatal
-        self._observer: HostObserver | None = None
+        self._observer: MultiRaftObserver | None = None
         self._campaigns = CampaignScheduler(environment.rng)
         self._campaign_handle: asyncio.TimerHandle | None = None
         self._commit_handle: asyncio.TimerHandle | None = None  # set while commit indexes are deferred
@@ -103,7 +103,7 @@ class HostDriver:
         self._transport = transport
         self.snapshots.transport = transport
 
-    def report_to(self, observer: HostObserver) -> None:
+    def report_to(self, observer: MultiRaftObserver) -> None:
         self._observer = observer
 
     def start(self) -> None:

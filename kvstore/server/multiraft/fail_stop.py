@@ -1,4 +1,4 @@
-"""Stops the node if a call into the host core raises.
+"""Stops the node if a call into MultiRaftCore raises.
 
 An interrupted call may leave any group inconsistent. The event loop would only log the exception and keep running,
 possibly without scheduling another tick.
@@ -13,7 +13,7 @@ from types import TracebackType
 
 
 class FailStopGuard:
-    """A context manager around each entry point of the host. Not reentrant."""
+    """A context manager around each entry point of MultiRaft. Not reentrant."""
 
     __slots__ = ("_after", "_loop", "_on_broken", "inside")
 

@@ -16,7 +16,7 @@ from collections.abc import Mapping
 
 from kvstore.base.errors import DamagedRecord
 from kvstore.base.limits import LOG_KEEP_BYTES, MEMTABLE_COMMANDS_MAX, MIB, SNAPSHOT_LOG_KEEP_BYTES
-from kvstore.server.multiraft.core import HostCore
+from kvstore.server.multiraft.core import MultiRaftCore
 from kvstore.server.multiraft.merge_apply import MergeApply
 from kvstore.server.replica.environment import Environment
 from kvstore.server.replica.membership import image_conf_state
@@ -40,9 +40,9 @@ machine flushes right away."""
 
 
 class Flusher:
-    """Flushes and compacts for one host."""
+    """Flushes and compacts for one node."""
 
-    def __init__(self, core: HostCore, environment: Environment, merge_apply: MergeApply) -> None:
+    def __init__(self, core: MultiRaftCore, environment: Environment, merge_apply: MergeApply) -> None:
         self.core = core
         self.merge_apply = merge_apply
         self.environment = environment

@@ -15,7 +15,7 @@ from dataclasses import dataclass, field
 import msgspec
 
 from kvstore.base.errors import DamagedRecord, Overloaded, Unavailable
-from kvstore.server.multiraft.driver import HostDriver
+from kvstore.server.multiraft.driver import MultiRaft
 from kvstore.server.replica.direct_reads import reading
 from kvstore.server.replica.replica import Replica
 from kvstore.server.replica.state_hash import StateHash
@@ -64,20 +64,20 @@ class _Job:
     damage: DamagedRecord | None = None
 
 
-class HostHashes:
-    """One per host, whose empty entries it watches. A new check replaces the previous job of its shard."""
+class HashJobs:
+    """One per node, whose empty entries it watches. A new check replaces the previous job of its shard."""
 
-    def __init__(self, host: HostDriver) -> None:
-        self._host = host
-        self._environment = host.environment
+    def __init__(self, multiraft: MultiRaft) -> None:
+        self._multiraft = multiraft
+        self._environment = multiraft.environment
         self._jobs: dict[int, _Job] = {}
         self._closed = False
-        host.core.applier.on_empty_entry = self._on_empty_entry
+        multiraft.core.applier.on_empty_entry = self._on_empty_entry
 
     def start(self, shard: int, check: str, after: int | None) -> Position:
         """Capture the state now, or at the first empty entry past index `after`. Raises Unavailable, Overloaded."""
         self._discard(shard)
-        replica = self._host.core.replicas.get(shard)
+        replica = self._multiraft.core.replicas.get(shard)
         if self._closed or replica is None or replica.state is None or not self._is_running(replica):
             raise Unavailable("the replica is stopped or still catching up")
         if self._environment.disk_full:  # an open transaction keeps LMDB from reusing pages
@@ -148,7 +148,7 @@ class HostHashes:
             self._environment.metrics.consistency_rebuilds += 1
             reason = f"its state at index {hasher.index} differs from the majority's"
             replica.stop_for_rebuild(reason, witness=job.damage is not None)  # otherwise its log may be the cause
-            self._host.mark(replica)
+            self._multiraft.mark(replica)
 
     def close(self) -> None:
         self._closed = True
@@ -167,7 +167,7 @@ class HostHashes:
     def _is_running(self, replica: Replica) -> bool:
         """A replica that may not vote must not count towards a majority: the shard could not go on with it."""
         unusable = replica.failed or replica.installing or replica.removed or replica.healing.damaged
-        return not (unusable or replica.diverged) and self._host.core.replicas.get(replica.group) is replica
+        return not (unusable or replica.diverged) and self._multiraft.core.replicas.get(replica.group) is replica
 
     def _expire_later(self, shard: int) -> asyncio.TimerHandle:
         return asyncio.get_running_loop().call_later(EXPIRY_SECONDS, self._discard, shard)

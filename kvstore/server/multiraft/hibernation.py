@@ -1,6 +1,6 @@
 """Decides when idle groups hibernate and when they wake. See docs/internals/architecture.md and raft/hibernation.py.
 
-Hibernating replicas are not ticked. The host checks each peer node once per tick (liveness.py), and scans its replicas
+Hibernating replicas are not ticked. MultiRaft checks each peer node once per tick (liveness.py), and scans its replicas
 only when a node's status changes:
 
     follower   leader's node crashed or restarted   campaign early (core.py)
@@ -51,7 +51,7 @@ class Hibernation:
     """The awake and the sleeping groups of one node."""
 
     def __init__(self, replicas: dict[int, Replica], liveness: Liveness, *, election_ticks: int) -> None:
-        """`replicas` is the host's table, by group. It is not modified here."""
+        """`replicas` is the node's table, by group. It is not modified here."""
         self.awake: dict[int, Replica] = {}  # replicas that are ticked, by group
         self.calls: list[tuple[Replica, Message]] = []  # unsent wake-up messages of stopped replicas
         self._replicas = replicas
@@ -65,7 +65,7 @@ class Hibernation:
         self._sleeps_left = 0  # in this tick
 
     def drop(self, group: int) -> None:
-        """Forget a replica that was removed from the host."""
+        """Forget a replica that was removed from the core."""
         self.awake.pop(group, None)
         self._idle.pop(group, None)
         self._to_wake.pop(group, None)

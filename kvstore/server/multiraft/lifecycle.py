@@ -16,7 +16,7 @@ from kvstore.base.damage import STATE_FILE, Repair
 from kvstore.base.errors import DamagedRecord
 from kvstore.base.shards import ShardDescriptor
 from kvstore.server.multiraft import ranges
-from kvstore.server.multiraft.core import HostCore
+from kvstore.server.multiraft.core import MultiRaftCore
 from kvstore.server.multiraft.merge_apply import MergeApply
 from kvstore.server.multiraft.replica_factory import forget_log, make_lost, make_replica
 from kvstore.server.multiraft.split_apply import SplitApply
@@ -39,9 +39,9 @@ EVERY_REPLICA = 1 << 62  # the replica id in the tombstone of a deleted keyspace
 
 
 class Lifecycle:
-    """Creates, loads and destroys the replicas of a host."""
+    """Creates, loads and destroys the replicas of a node."""
 
-    def __init__(self, core: HostCore, environment: Environment) -> None:
+    def __init__(self, core: MultiRaftCore, environment: Environment) -> None:
         self.core = core
         self.environment = environment
         self.split_apply = SplitApply(core, environment)

@@ -1,7 +1,7 @@
 """Removes the source replica of a merge from this node, safely across crashes.
 
 The target applies CommitMerge once the local source has applied PrepareMerge. That step removes the source from the
-host and marks its stored identity with the target and the entry's index. The next flush writes the merged shard and
+core and marks its stored identity with the target and the entry's index. The next flush writes the merged shard and
 drops the source's image and sessions in one transaction. A tombstone then replaces the source's log.
 
     crash before the flush   both replicas are loaded, and the target replays CommitMerge
@@ -25,7 +25,7 @@ from dataclasses import dataclass
 
 import msgspec
 
-from kvstore.server.multiraft.core import HostCore
+from kvstore.server.multiraft.core import MultiRaftCore
 from kvstore.server.replica.environment import Environment
 from kvstore.server.replica.replica import Replica
 from kvstore.server.state.command import CommitMerge
@@ -43,7 +43,7 @@ class Leaving:
 class MergeApply:
     """Tracks merge sources until their removal is durable."""
 
-    def __init__(self, core: HostCore, environment: Environment, on_gone: Callable[[int], None]) -> None:
+    def __init__(self, core: MultiRaftCore, environment: Environment, on_gone: Callable[[int], None]) -> None:
         """`on_gone` gets each source's group once its tombstone is written."""
         self._on_gone = on_gone
         self.core = core
@@ -51,7 +51,7 @@ class MergeApply:
         self._unflushed: dict[int, Leaving] = {}  # by group: sources whose removal is not flushed yet
 
     def hand_over(self, target: Replica, commit: CommitMerge, index: int) -> Replica | None:
-        """Remove the source from the host and return it with its state. Return None if it is not ready."""
+        """Remove the source from the core and return it with its state. Return None if it is not ready."""
         group = commit.source.id
         source = self.core.replicas.get(group)
         if source is None or source.state is None or source.failed or source.installing or source.starting:

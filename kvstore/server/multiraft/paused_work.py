@@ -7,7 +7,7 @@ Invariant: a group waits at most once in each class of work. A step finds the gr
 from collections.abc import Callable
 from functools import partial
 
-from kvstore.server.multiraft.core import HostCore
+from kvstore.server.multiraft.core import MultiRaftCore
 from kvstore.server.replica import read_path
 from kvstore.server.replica.replica import Replica
 from kvstore.server.resources.long_work import Calls
@@ -16,7 +16,7 @@ Step = Callable[[Replica], None]
 
 
 class PausedWork:
-    def __init__(self, core: HostCore, run: Callable[[Replica, Step], None]) -> None:
+    def __init__(self, core: MultiRaftCore, run: Callable[[Replica, Step], None]) -> None:
         """`run` calls a step as the driver calls the rest of the core."""
         self._core = core
         self._run = run

@@ -2,11 +2,11 @@
 
 from collections.abc import Sequence
 
-from kvstore.server.multiraft.core import HostCore
+from kvstore.server.multiraft.core import MultiRaftCore
 from kvstore.server.state.shard_meta import decode_meta
 
 
-def overlapping(core: HostCore, group: int, start: bytes, end: bytes) -> Sequence[int]:
+def overlapping(core: MultiRaftCore, group: int, start: bytes, end: bytes) -> Sequence[int]:
     """Other groups with a live, installing or deleting range that overlaps [start, end). The store's incomplete ranges
     are not enough: an installation starts before it is listed there, and loads sessions afterwards."""
     ranges = list(core.environment.state_store.incomplete().items())
@@ -18,7 +18,7 @@ def overlapping(core: HostCore, group: int, start: bytes, end: bytes) -> Sequenc
     return sorted({other for other, (low, high) in ranges if other != group and low < end and start < high})
 
 
-def flushed_overlapping(core: HostCore, group: int, start: bytes, end: bytes) -> Sequence[int]:
+def flushed_overlapping(core: MultiRaftCore, group: int, start: bytes, end: bytes) -> Sequence[int]:
     """Other groups whose flushed range overlaps [start, end). Crash recovery replays from that state, so no other group
     may write to the range until they are flushed again."""
     found = []

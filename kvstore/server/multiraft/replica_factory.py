@@ -1,4 +1,4 @@
-"""Builds a Replica and its Raft core from a stored log. The caller adds it to the host."""
+"""Builds a Replica and its Raft core from a stored log. The caller adds it to the core."""
 
 import zlib
 from collections.abc import Callable

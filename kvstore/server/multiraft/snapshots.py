@@ -23,7 +23,7 @@ from kvstore.base.errors import DamagedRecord
 from kvstore.base.tasks import Tasks
 from kvstore.base.versions import order
 from kvstore.server.multiraft import ranges
-from kvstore.server.multiraft.core import HostCore
+from kvstore.server.multiraft.core import MultiRaftCore
 from kvstore.server.multiraft.flush import Flusher
 from kvstore.server.multiraft.lifecycle import EVERY_REPLICA, Lifecycle
 from kvstore.server.replica.environment import Environment
@@ -95,11 +95,11 @@ class Incoming:
 
 
 class Snapshots:
-    """Sends and installs snapshots for one host."""
+    """Sends and installs snapshots for one node."""
 
     def __init__(
         self,
-        core: HostCore,
+        core: MultiRaftCore,
         environment: Environment,
         lifecycle: Lifecycle,
         flusher: Flusher,

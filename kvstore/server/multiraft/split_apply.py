@@ -22,7 +22,7 @@ from collections.abc import Callable, Iterable
 from dataclasses import dataclass, field
 
 from kvstore.server.multiraft import ranges
-from kvstore.server.multiraft.core import LEADER_MESSAGES, HostCore
+from kvstore.server.multiraft.core import LEADER_MESSAGES, MultiRaftCore
 from kvstore.server.multiraft.replica_factory import make_lost, make_replica
 from kvstore.server.replica.environment import Environment
 from kvstore.server.replica.membership import FOUNDERS_IDS_MAX
@@ -52,7 +52,7 @@ class _Waiting:
 class SplitApply:
     """Tracks split children on this node until their state is flushed."""
 
-    def __init__(self, core: HostCore, environment: Environment) -> None:
+    def __init__(self, core: MultiRaftCore, environment: Environment) -> None:
         self.core = core
         self.environment = environment
         self.awaiting_replay: dict[int, ReplicaIdentity] = {}  # children with a log, whose state the parent recreates

@@ -3,7 +3,7 @@
 from typing import NamedTuple
 
 from kvstore.base.ids import META_SHARD
-from kvstore.server.multiraft.core import HostCore
+from kvstore.server.multiraft.core import MultiRaftCore
 
 
 class TimeOffsets(NamedTuple):
@@ -13,7 +13,7 @@ class TimeOffsets(NamedTuple):
     behind_ms: int
 
 
-def time_offsets(core: HostCore) -> TimeOffsets:
+def time_offsets(core: MultiRaftCore) -> TimeOffsets:
     """Of the shards that this node leads. It takes the next timestamp, because an idle shard's last one is just old."""
     time = core.environment.cluster_time
     clock, last = time.clock, time.corrections.last

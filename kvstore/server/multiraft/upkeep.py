@@ -47,7 +47,7 @@ SLEEP_MS_MAX = 60_000  # bounds the life of superseded alarms
 
 
 class Upkeep:
-    """One per node. `replicas` is the host's table, and `mark` schedules a replica for the next iteration."""
+    """One per node. `replicas` is the node's table, and `mark` schedules a replica for the next iteration."""
 
     def __init__(
         self, environment: Environment, replicas: Mapping[int, Replica], mark: Callable[[Replica], None]

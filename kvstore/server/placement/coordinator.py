@@ -18,7 +18,7 @@ from kvstore.base.ids import META_SHARD
 from kvstore.server.gossip.member import MemberState
 from kvstore.server.meta.member_status import Gossip
 from kvstore.server.meta.members import RecordReader, Records
-from kvstore.server.multiraft.driver import HostDriver
+from kvstore.server.multiraft.driver import MultiRaft
 from kvstore.server.placement.service import PlacementService
 from kvstore.server.replica.environment import Environment, NodeAddress
 from kvstore.server.replica.replica import Replica
@@ -41,7 +41,7 @@ class Coordinator:
 
     def __init__(
         self,
-        host: HostDriver,
+        multiraft: MultiRaft,
         environment: Environment,
         actions: Actions,
         *,
@@ -52,7 +52,7 @@ class Coordinator:
     ) -> None:
         """`set_peers` receives the peers to connect to, as HOST:PORT by node id. `on_refused` is called if the
         cluster rejects this node, which must then exit."""
-        self._host = host
+        self._multiraft = multiraft
         self._environment = environment
         self._actions = actions
         self._gossip = gossip
@@ -71,7 +71,7 @@ class Coordinator:
             try:
                 self._load_records()
                 self.connect()
-                if self._host.leads(META_SHARD):
+                if self._multiraft.leads(META_SHARD):
                     self._gossip_removals()
                 await self._placement_service.round(self._records)
                 await self._register()
@@ -91,7 +91,7 @@ class Coordinator:
     def records(self, *, stale: bool = False) -> Records | None:
         """Return the local copy of the records. None if there is no local meta replica. Without `stale`, also if it
         knows no leader and so may be out of date or removed."""
-        meta = self._host.core.replicas.get(META_SHARD)
+        meta = self._multiraft.core.replicas.get(META_SHARD)
         return None if meta is None or not (stale or meta.raw.leader_id) else self._read(meta)
 
     def _read(self, meta: Replica) -> Records | None:
@@ -106,7 +106,7 @@ class Coordinator:
 
     def _load_records(self) -> None:
         """Reload the records, and use their addresses for nodes that gossip does not know yet."""
-        meta = self._host.core.replicas.get(META_SHARD)
+        meta = self._multiraft.core.replicas.get(META_SHARD)
         self._records = None if meta is None else self._read(meta)
         for member in self._records.members if self._records else ():
             record = member.record
@@ -116,7 +116,7 @@ class Coordinator:
     def connect(self) -> None:
         """Connect to every node that shares a group with this one and has a known address."""
         addresses = self._environment.addresses
-        nodes = self._host.core.peer_set.nodes(self._environment.clock.boot_ms())
+        nodes = self._multiraft.core.peer_set.nodes(self._environment.clock.boot_ms())
         peers = {node: addresses[node].address for node in nodes if node in addresses}
         if peers != self._peers:
             self._peers = peers

@@ -55,7 +55,7 @@ class LargeGroups:
     """Tracks oversized key groups in the shards that this node leads."""
 
     def __init__(self, replicas: Mapping[int, Replica]) -> None:
-        """`replicas`: the host's replicas by group id."""
+        """`replicas`: the node's replicas by group id."""
         self._replicas = replicas
         self._scans: dict[int, _Scan] = {}
 

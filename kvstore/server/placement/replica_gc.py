@@ -62,7 +62,7 @@ class ReplicaCollector:
     """Tracks how long each local replica has been leaderless."""
 
     def __init__(self, replicas: Mapping[int, Replica]) -> None:
-        """`replicas`: the host's replicas by group id."""
+        """`replicas`: the node's replicas by group id."""
         self._replicas = replicas
         self._silent: dict[int, tuple[int, float]] = {}  # group -> (replica id, since when)
         self._look_at = 0.0

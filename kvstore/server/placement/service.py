@@ -22,7 +22,7 @@ from kvstore.server.meta.desired_state import DesiredState, DesiredStateReader
 from kvstore.server.meta.keyspaces import KeyspaceRecord, read_keyspaces
 from kvstore.server.meta.member_status import Gossip
 from kvstore.server.meta.members import Records
-from kvstore.server.multiraft.driver import HostDriver
+from kvstore.server.multiraft.driver import MultiRaft
 from kvstore.server.placement.driver import Actions, PlacementDriver
 from kvstore.server.placement.history import History
 from kvstore.server.placement.replica_gc import ReplicaCollector
@@ -44,7 +44,7 @@ class PlacementService:
 
     def __init__(
         self,
-        host: HostDriver,
+        multiraft: MultiRaft,
         environment: Environment,
         actions: Actions,
         *,
@@ -56,7 +56,7 @@ class PlacementService:
     ) -> None:
         """`space` returns the disk's (free, total) bytes. `send` delivers a packed report to a remote meta leader,
         or raises KVError. `set_snapshot_rate` applies the cluster setting to this node."""
-        self._host = host
+        self._multiraft = multiraft
         self._environment = environment
         self._actions = actions
         self._gossip = gossip
@@ -64,14 +64,14 @@ class PlacementService:
         self._set_snapshot_rate = set_snapshot_rate
         self._reporter = Reporter(
             environment.node,
-            host.core.replicas,
+            multiraft.core.replicas,
             space,
             health=lambda: environment.health.record,
             reusable_bytes=lambda: environment.state_store.sizes()["reclaimable_bytes"],
             reserved_bytes=reserved_bytes,
             measured=lambda: environment.disk_space,
         )
-        self._replica_gc = ReplicaCollector(host.core.replicas)
+        self._replica_gc = ReplicaCollector(multiraft.core.replicas)
         self._changed = asyncio.Event()
         self._desired = DesiredStateReader()
         self._records: list[KeyspaceRecord] = []  # cached for the state and revision in `_read`
@@ -86,7 +86,7 @@ class PlacementService:
     @property
     def driver(self) -> PlacementDriver:
         """Raises NotLeader unless the driver is running on this node."""
-        if self._driver is None or not self._host.leads(META_SHARD):
+        if self._driver is None or not self._multiraft.leads(META_SHARD):
             raise NotLeader("the placement driver is not on this node")
         self._driver.forget_keyspaces(self._environment.deleted_keyspaces)
         return self._driver
@@ -101,7 +101,7 @@ class PlacementService:
 
     def desired(self) -> DesiredState:
         """Return the desired state. Raises NotLeader unless this node is the meta leader, or ReplicaStopped."""
-        replica = self._host.core.replicas.get(META_SHARD)
+        replica = self._multiraft.core.replicas.get(META_SHARD)
         if replica is None or replica.state is None or not replica.is_leader:
             raise NotLeader("the placement driver is not on this node")
         with reading(replica):
@@ -113,7 +113,7 @@ class PlacementService:
         return sorted(numbers.difference(self._environment.deleted_keyspaces))
 
     def _keyspaces(self) -> list[KeyspaceRecord]:
-        replica = self._host.core.replicas.get(META_SHARD)
+        replica = self._multiraft.core.replicas.get(META_SHARD)
         if replica is None or replica.state is None:
             return []
         if self._read != (replica.state, replica.state.revision):
@@ -134,7 +134,7 @@ class PlacementService:
 
     async def round(self, records: Records | None) -> None:
         """Start or stop the driver to match the meta leadership, then run one round."""
-        replica = self._host.core.replicas.get(META_SHARD)
+        replica = self._multiraft.core.replicas.get(META_SHARD)
         term = replica.raw.term if replica is not None and replica.leads is not None else 0
         if term != self._term:
             await self.close()
@@ -170,7 +170,7 @@ class PlacementService:
             desired=self.desired(),
             keyspaces=self._keyspaces(),
             down=lambda node: None if self._gossip.alive(node) else downtimes.get(node, 0.0),
-            dropped_out=self._host.health.has_seen_drop_out,
+            dropped_out=self._multiraft.health.has_seen_drop_out,
         )
 
     def down_now(self) -> list[str]:
@@ -242,9 +242,9 @@ class PlacementService:
             await asyncio.sleep(PAUSE_SECONDS)
 
     async def _deliver(self, report: NodeReport) -> None:
-        answer = self.on_report(report) if self._host.leads(META_SHARD) else await self._send(pack(report))
+        answer = self.on_report(report) if self._multiraft.leads(META_SHARD) else await self._send(pack(report))
         for shard, replica_id in answer.gone:
-            self._host.on_removed("the placement driver", shard, replica_id)
+            self._multiraft.on_removed("the placement driver", shard, replica_id)
         self._learn(answer.version)
         if answer.snapshot_bytes_per_second > 0:
             self._set_snapshot_rate(answer.snapshot_bytes_per_second)

@@ -6,7 +6,7 @@ Read replica.py first. Imports go from a line of this table to earlier lines, an
     requests, proposals, read_queue              requests and the queues in which they wait
     condition, healing                           what a damaged replica still does, and when it votes again
     losses                                       how a shard's only copy continues without a damaged record
-    environment, frames, bulk_reads, ...         node-wide services and self-contained rules
+    environment, apply_queue, bulk_reads, ...    node-wide services and self-contained rules
     replica                                      accepts writes, produces Readys
     read_path                                    accepts and serves a replica's reads
     splits, merges, apply                        apply committed entries to a replica

@@ -48,7 +48,7 @@ _CONF_CHANGE = EntryKind.CONF_CHANGE  # looking up an enum member costs as much 
 
 
 class Applier:
-    """Owned by the host, which supplies merge sources, creates the children of splits and hashes at empty entries."""
+    """Owned by MultiRaft, which supplies merge sources, creates the children of splits and hashes at empty entries."""
 
     def __init__(self, clock: Clock) -> None:
         self._clock = clock

@@ -1,8 +1,8 @@
 """The node-wide services that replicas share: clocks, stores, configuration, addresses and the scheduler.
 
-Invariant: the environment holds no replicas. A replica asks for the host's attention by putting its group id on one of
+Invariant: the environment holds no replicas. A replica asks for MultiRaft's attention by putting its group id on one of
            the `WorkLists`.
-Invariant: it calls higher layers only through `RouteTable` and `Sweeper`. A host also runs without them.
+Invariant: it calls higher layers only through `RouteTable` and `Sweeper`. MultiRaft also runs without them.
 """
 
 import random
@@ -157,7 +157,7 @@ class Environment:
     cluster_version: ClusterVersion = field(default_factory=lambda: ClusterVersion(__version__))
     """A real node starts at the oldest version until the placement driver reports one. The default is this version."""
 
-    # What waits for the host
+    # What waits for MultiRaft
     work: WorkLists = field(default_factory=WorkLists)
     flush_wanted: bool = False  # set by anything that waits for a flush; multiraft/flush starts one at the next tick
     on_healed: Callable[[], None] = lambda: None  # a flush has replaced a damaged record; set by multiraft/damage/scrub

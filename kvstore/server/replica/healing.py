@@ -25,7 +25,7 @@ class Healing:
 
     def __init__(self, identity: ReplicaIdentity) -> None:
         self.damaged = identity.damaged_at > 0
-        self.healed = False  # it votes again, and the host has yet to clear the mark on disk
+        self.healed = False  # it votes again, and MultiRaft has yet to clear the mark on disk
         self._attempt = 0
         self._asked_term = 0
         self._target = 0
@@ -34,7 +34,7 @@ class Healing:
     def suspend(self, raw: RawNode) -> None:
         """Stop voting, ahead of a new mark on disk."""
         raw.bar()
-        self.healed = False  # or the host would erase that mark
+        self.healed = False  # or MultiRaft would erase that mark
 
     def on_mark_cleared(self) -> None:
         self.healed = False

@@ -22,7 +22,7 @@ logger = logging.getLogger(__name__)
 
 MergeStep = PrepareMerge | CommitMerge | RollbackMerge | BarMerge
 HandOver = Callable[[Replica, CommitMerge, int], Replica | None]
-"""(target, its CommitMerge, that entry's index) -> the source replica, removed from the host; None if not ready."""
+"""(target, its CommitMerge, that entry's index) -> the source replica, removed from the core; None if not ready."""
 
 
 def apply_merge_step(

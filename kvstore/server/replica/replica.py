@@ -1,7 +1,8 @@
 """One replica: a Raft core, the shard's state, and the requests waiting for them. Everything is synchronous.
 
-The router queues writes with `stage_write`, and reads through read_path.py. In each iteration the host calls `propose`,
-starts the Ready's log writes and messages, and then applies its committed entries (apply.py) while disk and peers work.
+The router queues writes with `stage_write`, and reads through read_path.py. In each iteration MultiRaft calls
+`propose`, starts the Ready's log writes and messages, and then applies its committed entries (apply.py) while disk and
+peers work.
 
 Damage and other faults change its `condition` (condition.py).
 
@@ -84,7 +85,7 @@ class Inheritance:
 class Replica:
     """A replica of one shard on this node. Other modules read its public fields, but only its methods change them.
 
-    `state` is None before the first snapshot, while one is installed, and once the replica has left the host.
+    `state` is None before the first snapshot, while one is installed, and once the replica has left the node.
     `countdown` and `lease_clock` count the timers of that state, and mean nothing without it.
 
     These fields say what it may do. They are not phases, since several can hold at once: a removed replica may be
@@ -95,7 +96,7 @@ class Replica:
         starting    a split that creates it        `on_identity_durable` Raft takes messages, but sends none
         installing  `begin_install`                `end_install`         Raft is paused
         opening     a time in which no key expired `end_opening`         linearizable reads and most writes wait
-        removed     `on_removed`                   never                 it votes until the host destroys it
+        removed     `on_removed`                   never                 it votes until MultiRaft destroys it
 
     Invariant: `failed` is empty exactly while `condition` is one of RUNNING.
     Invariant: `state` is None while `installing`.
@@ -151,7 +152,7 @@ class Replica:
         self.node_of: dict[int, str] = {}  # replica id -> node id, from the descriptor and from message senders
         self.condition = Condition.SOUND  # only `on_event` changes it
         self.failed = ""  # why the replica stopped
-        self.removed = False  # no longer a member; the host will destroy it
+        self.removed = False  # no longer a member; MultiRaft will destroy it
         self.removed_at_ms = 0  # boot clock
         self.peers_gone = False  # a peer reported that it destroyed its replica of this group
         self.installing: tuple[bytes, bytes] | None = None  # the range that an incoming snapshot replaces
@@ -223,7 +224,7 @@ class Replica:
 
     @property
     def settle_inputs(self) -> tuple[object, ...]:
-        """The inputs of `HostCore._settle`, which skips an awake replica while they are unchanged."""
+        """The inputs of `MultiRaftCore._settle`, which skips an awake replica while they are unchanged."""
         state = self.state
         shard = (None, 0, None) if state is None else (state.descriptor, state.applied_term, state.merging)
         return (self.raw.standing, shard, self.failed, self.removed, self.installing, self._route_touched)
@@ -242,7 +243,7 @@ class Replica:
 
     @property
     def needs_ticks(self) -> bool:
-        """Whether any timer is running. If not, the host stops ticking this replica."""
+        """Whether any timer is running. If not, MultiRaft stops ticking this replica."""
         if not self.runs_raft:
             return False
         if self.state is not None and self.state.locks.parts:
@@ -627,7 +628,7 @@ class Replica:
         self.starting = False
 
     def on_removed(self) -> None:
-        """Record this replica's permanent removal. The host destroys it after a grace period."""
+        """Record this replica's permanent removal. MultiRaft destroys it after a grace period."""
         if not self.removed:
             self.removed = True
             self.removed_at_ms = self.environment.clock.boot_ms()
@@ -745,7 +746,7 @@ class Replica:
             self.on_event(event, reason, f"this replica was stopped: {without_keys(reason)}")
 
     def stop_for_rebuild(self, reason: str, *, witness: bool = False) -> None:
-        """Stop serving. The host drops the data only after it has heard from another leader."""
+        """Stop serving. MultiRaft drops the data only after it has heard from another leader."""
         self.fail(reason, Event.STATE_UNUSABLE if witness else Event.LOG_UNUSABLE)
 
     def mark_corrupt(self, error: DamagedRecord, *, in_log: bool = False) -> None:

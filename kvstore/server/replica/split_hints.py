@@ -81,7 +81,7 @@ class SplitHints:
 
     def child_route(self, version: int, environment: Environment) -> Route | None:
         """The last child's route, if the parent is still at that split's version. Requests refused by the split need
-        it before the host has created the child's replica."""
+        it before MultiRaft has created the child's replica."""
         if self._child is None or self._child.version != version:
             return None
         leader = environment.address_of(environment.node) if self._leads_child else None

@@ -1,4 +1,4 @@
-"""Applies a split to the parent replica. The host then creates the child replica (multiraft/split_apply).
+"""Applies a split to the parent replica. MultiRaft then creates the child replica (multiraft/split_apply).
 
 The child needs no election: the node that proposed the split leads the child's first term, provided that it still leads
 the parent in the same term when it applies the split.
@@ -28,7 +28,7 @@ logger = logging.getLogger(__name__)
 
 @dataclass(frozen=True, slots=True)
 class PendingChild:
-    """An applied split whose child replica the host creates in the same iteration (multiraft/split_apply)."""
+    """An applied split whose child replica MultiRaft creates in the same iteration (multiraft/split_apply)."""
 
     parent: Replica
     state: ShardState  # the child's

@@ -12,7 +12,7 @@ from kvstore.operations import (
     ReadOperation,
 )
 from kvstore.operations.codec import first_priority, first_traits
-from kvstore.server.multiraft.driver import HostDriver
+from kvstore.server.multiraft.driver import MultiRaft
 from kvstore.server.replica import read_path
 from kvstore.server.replica.backlog import lane_of
 from kvstore.server.replica.direct_reads import refuse_damaged
@@ -23,7 +23,9 @@ from kvstore.server.resources.pool import BULK
 from kvstore.wire.stream import KEY_WRITES, LINEARIZABLE, Mutate, Read, Refused
 
 
-def stage_write(host: HostDriver, replica: Replica, frame: Mutate, operations: list[Mutation], reply: ReplyTo) -> None:
+def stage_write(
+    multiraft: MultiRaft, replica: Replica, frame: Mutate, operations: list[Mutation], reply: ReplyTo
+) -> None:
     try:
         if not frame.session:
             _read_ahead(replica, operations)
@@ -35,8 +37,8 @@ def stage_write(host: HostDriver, replica: Replica, frame: Mutate, operations: l
         reply(refuse_damaged(replica, frame.id, error))
         return
     if request is not None:
-        host.track(request)
-        host.mark(replica)
+        multiraft.track(request)
+        multiraft.mark(replica)
 
 
 def _refuse_new_key(replica: Replica, frame: Mutate, operations: list[Mutation]) -> Refused | None:
@@ -65,15 +67,15 @@ def _read_ahead(replica: Replica, operations: list[Mutation]) -> None:
 
 
 def queue_read(
-    host: HostDriver, replica: Replica, frame: Read, operations: list[ReadOperation], reply: ReplyTo
+    multiraft: MultiRaft, replica: Replica, frame: Read, operations: list[ReadOperation], reply: ReplyTo
 ) -> None:
     """Answer the read at once, or queue it for the next ReadIndex round."""
     request = read_path.add_read(replica, frame, operations, reply)
     if request is not None:
-        host.track(request)
-        host.mark_reading(replica)
+        multiraft.track(request)
+        multiraft.mark_reading(replica)
         if replica.bulk_reads.queue:
-            host.schedule_iteration()
+            multiraft.schedule_iteration()
 
 
 def overloaded(replica: Replica, frame: Mutate | Read) -> Refused | None:

@@ -13,7 +13,7 @@ import msgspec
 
 from kvstore.operations import Failure, Get, Mutation, Result, encode
 from kvstore.server.config.node import ReadMode
-from kvstore.server.multiraft.driver import HostDriver
+from kvstore.server.multiraft.driver import MultiRaft
 from kvstore.server.multiraft.reads.gets import read_in_steps
 from kvstore.server.multiraft.reads.led_shards import LedShard
 from kvstore.server.replica.requests import Answer, ReplyTo
@@ -28,19 +28,19 @@ WrittenTo = Callable[[Written | Refused, bool], None]
 
 
 class NodeFrames:
-    def __init__(self, host: HostDriver, stamp_ms: Callable[[], int]) -> None:
-        self._host = host
+    def __init__(self, multiraft: MultiRaft, stamp_ms: Callable[[], int]) -> None:
+        self._multiraft = multiraft
         self._stamp_ms = stamp_ms
         self._gathering: dict[_Gather, bool] = {}  # whether `_release_overdue` has seen it
         self._timer_set = False
 
     def get(self, frame: Gets, reply: ReplyTo) -> None:
         """Respond at once, or queue the frame until `begin_reads`."""
-        host = self._host
-        if host.environment.config.read_mode == ReadMode.LEASE:
+        multiraft = self._multiraft
+        if multiraft.environment.config.read_mode == ReadMode.LEASE:
             reply(Results(frame.id, 0, self._get_by_lease(frame)))
         else:
-            host.core.gets.add(frame, reply)
+            multiraft.core.gets.add(frame, reply)
 
     def _get_by_lease(self, frame: Gets) -> list[Result]:
         """A shard with a valid leader lease responds at once. Any other begins a round, which renews the lease."""
@@ -54,7 +54,7 @@ class NodeFrames:
             part = Read(0, shard.descriptor.id, shard.descriptor.version, 1, LINEARIZABLE, msgspec.Raw())
             if overloaded(shard.replica, part) is None:
                 gets = [Get(0, frame.keys[position]) for position in positions]
-                queue_read(self._host, shard.replica, part, [*gets], answers.append)
+                queue_read(self._multiraft, shard.replica, part, [*gets], answers.append)
             if answers and isinstance(answers[0], Results):
                 for position, result in zip(positions, answers[0].results, strict=True):
                     results[position] = result
@@ -63,7 +63,7 @@ class NodeFrames:
     def write(self, frame: Writes, operations: list[Mutation], principal: str, reply: WrittenTo) -> None:
         parts = self._divide(frame.keyspace, [one.key for one in operations])  # type: ignore[union-attr]  # KEY_WRITES
         gather = _Gather(frame.id, list(parts.values()), len(operations), reply, self._stamp_ms, self._gathering)
-        host, on_answer, whole = self._host, gather.on_answer, len(parts) == 1
+        multiraft, on_answer, whole = self._multiraft, gather.on_answer, len(parts) == 1
         shared = (frame.timeout_ms, frame.session, frame.low, frame.issued_at)
         for number, (shard, positions) in enumerate(parts.items()):
             if shard is None:
@@ -76,7 +76,7 @@ class NodeFrames:
             if (refused := overloaded(shard.replica, part)) is not None:
                 on_answer(refused)
             else:
-                stage_write(host, shard.replica, part, own, on_answer)
+                stage_write(multiraft, shard.replica, part, own, on_answer)
         if gather.missing and not whole:
             gather.send_finished()  # what was handed back need not wait for a commit
             self._gathering[gather] = False
@@ -85,7 +85,7 @@ class NodeFrames:
     def _divide(self, keyspace: int, keys: list[bytes]) -> dict[LedShard | None, list[int]]:
         """The positions of each shard's keys."""
         parts: dict[LedShard | None, list[int]] = {}
-        for position, shard in enumerate(self._host.core.gets.shards.locate(keyspace, keys)):
+        for position, shard in enumerate(self._multiraft.core.gets.shards.locate(keyspace, keys)):
             if shard in parts:
                 parts[shard].append(position)
             else:

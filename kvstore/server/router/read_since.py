@@ -17,7 +17,7 @@ from kvstore import operations as ops
 from kvstore.base.errors import KVError, Unavailable
 from kvstore.base.shards import Route
 from kvstore.operations.etcd import Describe, Described
-from kvstore.server.multiraft.driver import HostDriver
+from kvstore.server.multiraft.driver import MultiRaft
 from kvstore.server.replica.requests import ReplyTo
 from kvstore.server.router.forward import Forwarder
 from kvstore.wire.stream import Read, Refused, Results
@@ -37,26 +37,26 @@ class ReadSince(Read, gc=False):
 class ReadsSince:
     def __init__(
         self,
-        host: HostDriver,
+        multiraft: MultiRaft,
         forwarder: Forwarder,
         ask_here: Callable[[Read], Awaitable[Results | Refused]],
         is_usable: Callable[[int], bool],
     ) -> None:
         """`is_usable` tells whether this node has a replica of the shard that can serve reads."""
-        self._host = host
+        self._multiraft = multiraft
         self._forwarder = forwarder
         self._ask_here = ask_here
         self._is_usable = is_usable
-        self._environment = host.core.environment
+        self._environment = multiraft.core.environment
         self._own = self._environment.config.advertise_address
 
     def commit_first(self, shard: int, reply: ReplyTo, answer: Results | Refused) -> None:
         """Reply to another node after the iteration that sends the shard's commit index, if this node leads it."""
-        if type(answer) is not Results or not self._host.leads(shard):
+        if type(answer) is not Results or not self._multiraft.leads(shard):
             return reply(answer)
-        replica = self._host.core.replicas[shard]
+        replica = self._multiraft.core.replicas[shard]
         replica.raw.push_commit()
-        self._host.mark(replica)
+        self._multiraft.mark(replica)
         asyncio.get_running_loop().call_soon(reply, answer)
         return None
 
@@ -76,7 +76,7 @@ class ReadsSince:
         return await self._ask_here(read)
 
     def _is_here(self, shard: int, revision: int) -> bool:
-        state = self._host.core.replicas[shard].state if self._is_usable(shard) else None
+        state = self._multiraft.core.replicas[shard].state if self._is_usable(shard) else None
         return state is not None and state.revision >= revision
 
     async def _search(self, route: Route, read: Read, revision: int) -> str:
@@ -98,7 +98,7 @@ class ReadsSince:
             await asyncio.gather(*tasks, return_exceptions=True)
 
     async def _wait_here(self, shard: int, revision: int) -> str:
-        await self._host.until(lambda: self._is_here(shard, revision))
+        await self._multiraft.until(lambda: self._is_here(shard, revision))
         return self._own
 
     async def _wait_at(self, address: str, describe: Read, revision: int) -> str:

@@ -43,7 +43,7 @@ from kvstore.operations import (
 from kvstore.operations.clipping import fits
 from kvstore.operations.traits import TRAITS, missing_feature
 from kvstore.operations.two_phase import Prepare
-from kvstore.server.multiraft.driver import HostDriver
+from kvstore.server.multiraft.driver import MultiRaft
 from kvstore.server.replica.environment import Environment
 from kvstore.server.replica.replica import Replica
 from kvstore.server.replica.requests import ReplyTo, answered, refusal
@@ -71,8 +71,10 @@ class KeyspaceDirectory(Protocol):
 class ShardRouter:
     """Trusts its callers: requests from clients pass through `service.Service` first."""
 
-    def __init__(self, host: HostDriver, environment: Environment, shard_map: ShardMap, forwarder: Forwarder) -> None:
-        self._host = host
+    def __init__(
+        self, multiraft: MultiRaft, environment: Environment, shard_map: ShardMap, forwarder: Forwarder
+    ) -> None:
+        self._multiraft = multiraft
         self.environment = environment
         self._limits = environment.config.limits.raised_to(ETCD_REQUEST_BYTES_MAX)  # front ends check a keyspace's own
         self._map = shard_map
@@ -80,9 +82,9 @@ class ShardRouter:
         forwarder.leader_of = self._leader_address
         self._relay = Relay(shard_map, forwarder, self._limits, environment.memory.requests)
         self._followers = FollowerReads(environment, forwarder, self.ask_here)
-        self.reads_since = ReadsSince(host, forwarder, self.ask_here, self._has_replica)
+        self.reads_since = ReadsSince(multiraft, forwarder, self.ask_here, self._has_replica)
         self._stamps_ms, self._stamped_at_ms = (0, 0, 0), -STAMP_AGE_MS  # cached, and when (boot clock)
-        self.node_frames = NodeFrames(host, self.clients_time_ms)
+        self.node_frames = NodeFrames(multiraft, self.clients_time_ms)
         self.keyspaces = shard_map.keyspaces
         self._directory: KeyspaceDirectory | None = None
 
@@ -93,7 +95,7 @@ class ShardRouter:
 
     def replica(self, shard: int) -> Replica | None:
         """The shard's replica on this node, if it has state."""
-        replica = self._host.core.replicas.get(shard)
+        replica = self._multiraft.core.replicas.get(shard)
         return None if replica is None or replica.state is None else replica
 
     def mutate(self, frame: Mutate, operations: list[Mutation], reply: ReplyTo, from_peer: bool = True) -> None:
@@ -104,7 +106,7 @@ class ShardRouter:
         if replica is None:
             reply(self._redirect(frame, operations))
         else:
-            stage_write(self._host, replica, frame, operations, reply)
+            stage_write(self._multiraft, replica, frame, operations, reply)
 
     def read(self, frame: Read, operations: list[ReadOperation], reply: ReplyTo, from_peer: bool = True) -> None:
         """Read at the local replica, forward on request, or redirect. A queued read waits for `begin_reads`."""
@@ -114,7 +116,7 @@ class ShardRouter:
         if replica is None:
             reply(self._redirect(frame, operations))
         else:
-            queue_read(self._host, replica, frame, operations, reply)
+            queue_read(self._multiraft, replica, frame, operations, reply)
 
     def relayed(self, frame: Mutate | Read, reply: ReplyTo, from_peer: bool) -> bool:
         """Pass the frame on. False if this node leads the shard or knows no better node, and must answer itself.
@@ -122,7 +124,7 @@ class ShardRouter:
         A peer's frame is already on a detour, and gets no second one.
         """
         route = self._map.get(frame.shard)
-        if route is None or route.keyspace == SYSTEM_KEYSPACE or self._host.leads(route.id):
+        if route is None or route.keyspace == SYSTEM_KEYSPACE or self._multiraft.leads(route.id):
             return False
         try:
             address = self._next_hop(route, usable=self._has_replica(route.id))
@@ -133,22 +135,22 @@ class ShardRouter:
         return True
 
     def _has_replica(self, shard: int) -> bool:
-        replica = self._host.core.replicas.get(shard)
+        replica = self._multiraft.core.replicas.get(shard)
         if replica is None or replica.state is None or replica.failed:
             return False
         return replica.is_leader or not replica.has_damage
 
     def begin_reads(self) -> None:
-        self._host.begin_reads()
+        self._multiraft.begin_reads()
 
     def begin_reads_soon(self) -> None:
-        self._host.begin_reads_soon()
+        self._multiraft.begin_reads_soon()
 
     def begin_writes(self) -> None:
-        self._host.begin_writes()
+        self._multiraft.begin_writes()
 
     def after_iteration(self, callback: Callable[[], None]) -> None:
-        self._host.after_iteration(callback)
+        self._multiraft.after_iteration(callback)
 
     def _redirect(self, frame: Mutate | Read, operations: Sequence[Mutation | ReadOperation]) -> Refused:
         """Refuse with the current routes of the frame's keys. The shard that it names may have been merged away."""
@@ -297,7 +299,7 @@ class ShardRouter:
             return await self.reads_since.ask(route, frame)
         stale = type(frame) is Read and frame.max_staleness_ms >= 0  # a Poll always goes to the leader
         usable = self._has_replica(route.id)
-        if usable and (stale or self._host.leads(route.id)):
+        if usable and (stale or self._multiraft.leads(route.id)):
             return await self.ask_here(frame)
         if stale:
             return await self._ask_any_replica(route, frame)
@@ -358,7 +360,7 @@ class ShardRouter:
 
         def read(reply: ReplyTo) -> None:
             self.read(frame, ops.decode_reads(frame.operations, self._limits), reply)
-            self._host.begin_reads_soon()
+            self._multiraft.begin_reads_soon()
 
         return await answered(read)
 
@@ -439,7 +441,9 @@ class ShardRouter:
         """The second is that of the local shard furthest ahead. Cached: a thousand shards take a few ms."""
         time, now_ms = self.environment.cluster_time, self.environment.clock.boot_ms()
         if not 0 <= now_ms - self._stamped_at_ms < STAMP_AGE_MS:
-            replicas = [one for one in self._host.core.replicas.values() if one.group != META_SHARD]  # has no clients
+            replicas = [
+                one for one in self._multiraft.core.replicas.values() if one.group != META_SHARD
+            ]  # has no clients
             adopted = [(one, one.state.corrected.corrections.last) for one in replicas if one.state is not None]
             last = max([time.corrections.last, *(its for _, its in adopted)])  # a log may bring it before the policy
             current = [one for one, its in adopted if its == last]  # the others are about to skip

@@ -36,7 +36,7 @@ from kvstore.server.gossip.hint import Hint
 from kvstore.server.gossip.hint_table import HintTable
 from kvstore.server.gossip.leader_hints import LeaderHints
 from kvstore.server.meta.keyspace_names import Keyspaces
-from kvstore.server.multiraft.core import HostCore
+from kvstore.server.multiraft.core import MultiRaftCore
 from kvstore.server.replica.environment import NodeAddress
 from kvstore.server.replica.routes import routes_of_keys
 
@@ -80,7 +80,7 @@ class Routing:
 class ShardMap:
     """All shards that this node knows of. Implements `environment.RouteTable`."""
 
-    def __init__(self, core: HostCore) -> None:
+    def __init__(self, core: MultiRaftCore) -> None:
         environment = core.environment
         self._core = core
         self.keyspaces = Keyspaces(core.replicas)

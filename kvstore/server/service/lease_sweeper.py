@@ -43,7 +43,7 @@ class LeaseSweeper:
         self._free = WORKERS_MAX
 
     async def run(self) -> None:
-        """Accept requests until cancelled. The host stops later, and must not start tasks in between."""
+        """Accept requests until cancelled. MultiRaft stops later, and must not start tasks in between."""
         environment = self._shards.environment
         environment.attach_sweeper(self)
         try:

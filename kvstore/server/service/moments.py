@@ -49,7 +49,7 @@ class Moments:
 
     def _history_lasts(self, keyspace: int) -> bool:
         settings = self._shards.environment.keyspace_settings.of(keyspace)
-        if settings is None or self._shards.host.core.upkeep.knows_full_disk:
+        if settings is None or self._shards.multiraft.core.upkeep.knows_full_disk:
             return False
         return settings.history_ms >= LASTING_MS and settings.history_bytes >= LASTING_BYTES
 

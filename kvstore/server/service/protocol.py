@@ -183,7 +183,7 @@ class DataService(Protocol):
         """Begin `execute`, or a linearizable `query`, if this node leads the shard of the operations' single keys.
         Otherwise return False, without any effect.
 
-        `reply` gets the final answer, or what continues through the router. It may run inside the host, which an
+        `reply` gets the final answer, or what continues through the router. It may run inside MultiRaft, which an
         exception would stop. The operations wait for `begin_reads`, `begin_writes` or the next loop iteration.
         """
 
@@ -255,7 +255,7 @@ class Observation(Protocol):
 
 
 class BackupSource(Protocol):
-    """A point-in-time view of a range of a shard; see `host.backup`."""
+    """A point-in-time view of a range of a shard; see multiraft/backup."""
 
     descriptor: ShardDescriptor
     revision: int

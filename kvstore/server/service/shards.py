@@ -11,7 +11,7 @@ from kvstore.base.errors import StaleRoute, TooLarge
 from kvstore.base.shards import Route
 from kvstore.base.tasks import Tasks
 from kvstore.operations import Failure, Mutation, ReadOperation, Result, encode
-from kvstore.server.multiraft.driver import HostDriver
+from kvstore.server.multiraft.driver import MultiRaft
 from kvstore.server.replica.environment import Environment
 from kvstore.server.replica.replica import Replica
 from kvstore.server.router.attempts import error_of_failure
@@ -23,8 +23,8 @@ OFFSETS_MAX = 16_384
 
 
 class Shards:
-    def __init__(self, host: HostDriver, environment: Environment, router: ShardRouter, tasks: Tasks) -> None:
-        self.host = host
+    def __init__(self, multiraft: MultiRaft, environment: Environment, router: ShardRouter, tasks: Tasks) -> None:
+        self.multiraft = multiraft
         self.environment = environment
         self.router = router
         self.timeout_scale = environment.config.timeout_scale
@@ -57,7 +57,7 @@ class Shards:
 
     def led(self) -> list[Replica]:
         """The replicas on this node that lead their shard and have applied all earlier terms."""
-        return [replica for replica in self.host.core.replicas.values() if replica.leads is not None]
+        return [replica for replica in self.multiraft.core.replicas.values() if replica.leads is not None]
 
     async def write(
         self,

@@ -197,7 +197,9 @@ async def test_the_idle_check_sees_every_kind_of_change_and_wakes_no_shard():
 
         async def asleep():
             assert not await follower.changed(cut)
-            return all(node.host.core.replicas[one].raw.asleep for node in cluster.nodes.values() for one in shards)
+            return all(
+                node.multiraft.core.replicas[one].raw.asleep for node in cluster.nodes.values() for one in shards
+            )
 
         await cluster.until(asleep)
         await follower.release(cut)
@@ -210,7 +212,7 @@ async def test_any_node_serves_an_increment_without_a_flush():
         await follower.kv.put("a", "1")
         old = await follower.cut()
         await follower.kv.delete("a")
-        new, store = await follower.cut(), cluster.nodes["n1"].host.environment.state_store
+        new, store = await follower.cut(), cluster.nodes["n1"].multiraft.environment.state_store
         flushed = store.shards()[2].applied_index
         assert await follower.read(new, old) == ({b"a": None}, set())
         assert store.shards()[2].applied_index == flushed

@@ -78,7 +78,7 @@ async def test_a_shard_that_sleeps() -> None:
         await client.put(b"a", b"1")
 
         async def asleep() -> bool:
-            return all(node.host.core.replicas[2].raw.asleep for node in cluster.nodes.values())
+            return all(node.multiraft.core.replicas[2].raw.asleep for node in cluster.nodes.values())
 
         await cluster.until(asleep)
         for node in cluster.nodes.values():

@@ -23,7 +23,7 @@ def test_a_site_with_a_full_disk_is_demoted_and_loses_nothing(site, monkeypatch)
     new.await_role("standby")
     old("put", "key", "last")
     full.append(old.cluster.folder)
-    eventually(lambda: old.cluster._cluster.nodes["n1"].host.environment.disk_full)
+    eventually(lambda: old.cluster._cluster.nodes["n1"].multiraft.environment.disk_full)
     old.demote()
     assert old.status()["role"] == "demoted"
     assert new.promote()["complete"]

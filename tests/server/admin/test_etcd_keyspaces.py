@@ -64,7 +64,7 @@ def test_the_shard_keeps_its_kind_under_an_outdated_policy(cluster, ctl, monkeyp
         assert "cannot be split" in ctl("shards", "split", str(route.id), *where, exit_code=None).stderr
 
     async def report(name):
-        return report_shard(cluster.nodes[name].host.core.replicas[route.id])
+        return report_shard(cluster.nodes[name].multiraft.core.replicas[route.id])
 
     assert not cluster._call(report(cluster.leader(route.id))).splittable
 

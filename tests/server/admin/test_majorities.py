@@ -20,11 +20,11 @@ async def test_a_new_leader_does_not_count_on_a_replica_that_ignores_it(monkeypa
             call = calls.confirm_majorities(node=node_id(leader), shards=[DEFAULT_SHARD], without=node_id(without))
             return (await leader.admin.at_leader(DEFAULT_SHARD, call)).shards
 
-        core = deaf.host.core
+        core = deaf.multiraft.core
         step = core._step
         monkeypatch.setattr(core, "_step", lambda one, message: one.group == DEFAULT_SHARD or step(one, message))
         await former.admin.transfer(DEFAULT_SHARD, leader.name)
-        await until(lambda: leader.host.leads(DEFAULT_SHARD))
+        await until(lambda: leader.multiraft.leads(DEFAULT_SHARD))
         assert await lacking(without=former) == [DEFAULT_SHARD]
         assert await lacking(without=deaf) == []
 
@@ -34,10 +34,10 @@ async def test_a_node_that_restarts_alone_lists_the_members_that_it_misses():
     async with LocalCluster(nodes=3, flush_interval_ms=100) as cluster:
         await replicated(cluster)
         node = cluster.nodes["n1"]
-        meta = node.host.core.replicas[META_SHARD]
+        meta = node.multiraft.core.replicas[META_SHARD]
         await until(lambda: (records := node.admin.local_records()) and len(records.members) == 3)
         applied = meta.state.applied_index
-        await until(lambda: node.host.environment.state_store.shards()[META_SHARD].applied_index >= applied)
+        await until(lambda: node.multiraft.environment.state_store.shards()[META_SHARD].applied_index >= applied)
         for name in ("n1", "n2", "n3"):
             await cluster.kill(name)
         members = await (await cluster.start("n1")).admin.members()

@@ -21,11 +21,11 @@ class Leader:
     """The placement admin service of a node that leads the shard."""
 
     def __init__(self, node: SimNode) -> None:
-        self.reporter = Reporter(node.node, node.host.core.replicas, lambda: (40, 100))
-        access: Any = SimpleNamespace(led=node.host.led)
+        self.reporter = Reporter(node.node, node.multiraft.core.replicas, lambda: (40, 100))
+        access: Any = SimpleNamespace(led=node.multiraft.led)
         self.driver = PlacementDriver(None, now=0.0)  # it has no reports
         placement_service: Any = SimpleNamespace(load=self.reporter.load, driver=self.driver, down_now=list)
-        self.admin = PlacementAdmin(node.host, access, None)
+        self.admin = PlacementAdmin(node.multiraft, access, None)
         self.admin.placement_service = placement_service
 
     async def do(self, operation: str, **arguments: Any) -> ShardReport:
@@ -72,12 +72,12 @@ async def test_the_answer_to_a_step_reports_the_shards_load() -> None:
 async def test_a_removal_waits_for_a_new_driver_but_not_for_a_dead_node() -> None:
     """Gossip considers the previous meta leader alive for a few more seconds, so the new driver waits for it."""
     async with World(nodes=3) as world:
-        await world.until(lambda: any(one.host.leads(META_SHARD) for one in world.founders))
-        node = next(one for one in world.founders if one.host.leads(META_SHARD))
+        await world.until(lambda: any(one.multiraft.leads(META_SHARD) for one in world.founders))
+        node = next(one for one in world.founders if one.multiraft.leads(META_SHARD))
         dead, other = world.others(node)
         leader = Leader(node)
         await dead.crash()
-        await world.until(lambda: not node.host.core.liveness.is_alive(dead.node))
+        await world.until(lambda: not node.multiraft.core.liveness.is_alive(dead.node))
         leader.admin.check_removal(MemberRecord("n", dead.node, ""), ())
         for alive in (node, other):
             with pytest.raises(Unavailable):

@@ -139,7 +139,7 @@ async def test_disk_damage_and_its_repair(look: Looker) -> None:
         page = await look.open(cluster.endpoints[0])
         await says(page, "#nodes", "n2")
         assert await page.locator("#damage").is_hidden()
-        health = cluster.nodes["n2"].host.environment.disk_health
+        health = cluster.nodes["n2"].multiraft.environment.disk_health
         health.add(LOG_FILE, NO_SHARD, "the key b'secret'", Repair.REWRITTEN)
         await says(page, "#verdict", "n2: disk damage repaired")
         await says(page, "#events", "n2 repaired the damage in log/data.mdb: the file was rewritten")

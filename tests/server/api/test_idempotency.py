@@ -87,7 +87,7 @@ async def call(api, method, path, body=None, key=None):
 
 
 def replicas(api):
-    return [one for group, one in api.node.host.core.replicas.items() if group > 1]
+    return [one for group, one in api.node.multiraft.core.replicas.items() if group > 1]
 
 
 def revisions(api):
@@ -107,7 +107,7 @@ async def drop_results(api, shards=slice(None)):
     await until(lambda: all(one.stamp_now() > before + SLICE_MS for one in replicas(api)))
     for replica in replicas(api)[shards]:
         replica.maintainer.stage(replica.state, TrimResults(before, 0))
-        api.node.host.mark(replica)
+        api.node.multiraft.mark(replica)
     await until(lambda: all(one.state.floor >= before - SLICE_MS for one in replicas(api)[shards]))
 
 
@@ -271,6 +271,6 @@ async def test_at_a_limit_a_retry_gets_its_first_outcome(api, limit, monkeypatch
         async with at_the_quota(api):
             await check()
     else:
-        environment = api.node.host.environment
+        environment = api.node.multiraft.environment
         monkeypatch.setattr(type(environment), "disk_full", property(lambda _: True, lambda *_: None))
         await check()

@@ -49,7 +49,7 @@ async def test_a_founder_founds_once_and_a_late_one_joins_in() -> None:
         await world.leader()
         first, second, third, stranger = world.nodes.values()
         record = KeyspaceRecord("orders", 2, NEW, (first.node, second.node, third.node))
-        foundings = {node.name: LateFounding(node.host) for node in world.nodes.values()}
+        foundings = {node.name: LateFounding(node.multiraft) for node in world.nodes.values()}
         with pytest.raises(Invalid):
             await foundings[stranger.name].found(record)
         for node in (second, first):
@@ -57,34 +57,34 @@ async def test_a_founder_founds_once_and_a_late_one_joins_in() -> None:
             await foundings[node.name].found(record)
             foundings[node.name].campaign(record)
         await world.until(lambda: _leads(first))
-        state = first.host.core.replicas[NEW].state
+        state = first.multiraft.core.replicas[NEW].state
         assert state is not None
         assert (state.descriptor.start, state.descriptor.end) == keyspace_range(2)
         key = keyspace_range(2)[0] + b"k"
         await first.put(b"k", b"v", shard=NEW)
         await foundings[third.name].found(record)  # works even if the leader has already contacted this node
         await world.until(lambda: _has(third, key))
-        await ReplicaChange(first.host, NEW, timeout_seconds=20).remove(third.node)
-        await world.until(lambda: NEW not in third.host.core.replicas, seconds=60.0)
+        await ReplicaChange(first.multiraft, NEW, timeout_seconds=20).remove(third.node)
+        await world.until(lambda: NEW not in third.multiraft.core.replicas, seconds=60.0)
         await foundings[third.name].found(record)
-        assert NEW not in third.host.core.replicas  # a removed replica is not recreated
+        assert NEW not in third.multiraft.core.replicas  # a removed replica is not recreated
         await asyncio.sleep(1.0)  # simulated time for the tombstone to become durable
         await third.crash()
         await third.boot()
-        await LateFounding(third.host).found(record)
-        assert NEW not in third.host.core.replicas
+        await LateFounding(third.multiraft).found(record)
+        assert NEW not in third.multiraft.core.replicas
         await first.crash()
         await first.boot()
         await world.until(lambda: _has(first, key))
 
 
 def _leads(node: SimNode) -> bool:
-    replica = node.host.core.replicas.get(NEW)
+    replica = node.multiraft.core.replicas.get(NEW)
     return replica is not None and replica.leads is not None
 
 
 def _has(node: SimNode, key: bytes) -> bool:
-    replica = node.host.core.replicas.get(NEW)
+    replica = node.multiraft.core.replicas.get(NEW)
     return replica is not None and replica.state is not None and node.environment.state_store.get(key) is not None
 
 
@@ -97,7 +97,7 @@ async def test_a_founder_that_crashes_at_any_step_founds_when_it_is_asked_again(
         node = next(iter(world.nodes.values()))
         for steps in range(24):
             record = KeyspaceRecord("orders", 100 + steps, 100 + steps, (node.node,))
-            task = asyncio.get_running_loop().create_task(LateFounding(node.host).found(record))
+            task = asyncio.get_running_loop().create_task(LateFounding(node.multiraft).found(record))
             await asyncio.sleep(0.000_2 * steps)  # a commit takes a millisecond
             await node.crash()
             task.cancel()
@@ -105,11 +105,11 @@ async def test_a_founder_that_crashes_at_any_step_founds_when_it_is_asked_again(
             await node.boot()
             store, log_store = node.environment.state_store, node.environment.log_store
             seen.add((record.shard in store.shards(), record.shard in log_store.groups()))
-            await LateFounding(node.host).found(record)
-            replica = node.host.core.replicas[record.shard]
+            await LateFounding(node.multiraft).found(record)
+            replica = node.multiraft.core.replicas[record.shard]
             assert replica.state is not None
             assert replica.state.descriptor == record.descriptor()
             replica.raw.campaign()
-            node.host.mark(replica)
+            node.multiraft.mark(replica)
             await world.until(lambda replica=replica: replica.leads is not None)  # type: ignore[misc]
     assert seen == {(False, False), (True, False), (True, True)}  # (in the state store, in the log store)

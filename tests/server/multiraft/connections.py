@@ -1,4 +1,4 @@
-"""A client's connection to a simulated host that leads two shards."""
+"""A client's connection to a simulated node that leads two shards."""
 
 import asyncio
 

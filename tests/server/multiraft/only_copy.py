@@ -49,7 +49,7 @@ class OnlyCopy:
         raise AssertionError(answer)
 
     async def flush(self):
-        flusher = self.node.host.flusher
+        flusher = self.node.multiraft.flusher
         await self.world.until(lambda: not flusher.in_flight)
         flusher.begin()
         await self.world.until(lambda: not flusher.in_flight)
@@ -86,7 +86,7 @@ class OnlyCopy:
     @contextlib.asynccontextmanager
     async def scrubbing(self):
         node = self.node
-        task = asyncio.create_task(Scrubber(node.host, node.log, node.states, suspect=True).run())
+        task = asyncio.create_task(Scrubber(node.multiraft, node.log, node.states, suspect=True).run())
         try:
             yield node.environment.disk_health
         finally:
@@ -107,7 +107,7 @@ async def only_copy(settings=NATIVE, **options):
     async with World(nodes=1, **options) as world:
         node = await world.leader()
         node.replica.maintainer.stage(node.replica.state, Activate(settings, RULES_NEWEST))
-        node.host.mark(node.replica)
+        node.multiraft.mark(node.replica)
         await world.until(lambda: node.replica.state.settings is not None)
         yield OnlyCopy(world)
         assert not node.fatal

@@ -1,4 +1,4 @@
-"""Sends reads to simulated hosts, and observes or drops the messages that confirm them."""
+"""Sends reads to simulated nodes, and observes or drops the messages that confirm them."""
 
 import asyncio
 from collections import Counter
@@ -19,20 +19,22 @@ from tests.server.replica.world import SHARD, SimNode, World
 def read(node, *operations, shard=SHARD, staleness_ms=LINEARIZABLE):
     future = asyncio.get_running_loop().create_future()
     node.service.read(Read(1, shard, 1, 10_000, staleness_ms, msgspec.Raw(encode(operations))), future.set_result)
-    node.host.begin_reads_soon()
+    node.multiraft.begin_reads_soon()
     return future
 
 
 def drop_messages(patch, node, drops):
-    take = node.host.core.on_messages
-    patch.setattr(node.host.core, "on_messages", lambda peer, sent: take(peer, [one for one in sent if not drops(one)]))
+    take = node.multiraft.core.on_messages
+    patch.setattr(
+        node.multiraft.core, "on_messages", lambda peer, sent: take(peer, [one for one in sent if not drops(one)])
+    )
 
 
 @contextmanager
 def deaf(node: SimNode) -> Iterator[None]:
     """Drop all Raft messages to the node, but keep its connections open."""
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(node.host.core, "on_messages", lambda source, messages: None)
+        patch.setattr(node.multiraft.core, "on_messages", lambda source, messages: None)
         yield
 
 
@@ -51,7 +53,7 @@ def probes(world: World) -> Iterator[Counter[str]]:
         for node in world.nodes.values():
 
             def on_messages(
-                source: str, messages: list[GroupMessage], *, take: object = node.host.core.on_messages
+                source: str, messages: list[GroupMessage], *, take: object = node.multiraft.core.on_messages
             ) -> None:
                 for one in messages:
                     if one.message.type == MessageType.HEARTBEAT and one.group == ALL_GROUPS:
@@ -60,5 +62,5 @@ def probes(world: World) -> Iterator[Counter[str]]:
                         heard["alone"] += 1
                 take(source, messages)  # type: ignore[operator]
 
-            patch.setattr(node.host.core, "on_messages", on_messages)
+            patch.setattr(node.multiraft.core, "on_messages", on_messages)
         yield heard

@@ -17,8 +17,8 @@ BYTES_MAX = 450_000
 
 async def put_in_each(world, groups=GROUPS):
     for group in groups:
-        await world.until(lambda: any(one.running and one.host.leads(group) for one in world.nodes.values()))  # noqa: B023
-        leader = next(one for one in world.nodes.values() if one.running and one.host.leads(group))
+        await world.until(lambda: any(one.running and one.multiraft.leads(group) for one in world.nodes.values()))  # noqa: B023
+        leader = next(one for one in world.nodes.values() if one.running and one.multiraft.leads(group))
         assert isinstance(await leader.put(b"k", VALUE, shard=group), Results)
 
 
@@ -27,7 +27,9 @@ def limit(node):
 
 
 def has_applied(node, other, groups=GROUPS):
-    return all(node.host.core.replicas[one].raw.applied == other.host.core.replicas[one].raw.commit for one in groups)
+    return all(
+        node.multiraft.core.replicas[one].raw.applied == other.multiraft.core.replicas[one].raw.commit for one in groups
+    )
 
 
 @simulated
@@ -43,7 +45,7 @@ async def test_a_node_that_returns_with_a_slow_disk_and_a_full_memory_table(monk
         await late.boot()
         for node in world.nodes.values():
             limit(node)
-        replicas, unwritten, unapplied = [late.host.core.replicas[one] for one in GROUPS], [], []
+        replicas, unwritten, unapplied = [late.multiraft.core.replicas[one] for one in GROUPS], [], []
         for _ in range(400):
             await asyncio.sleep(0.01)
             unwritten.append(sum(len(entry.data) for one in replicas for entry in one.raw._core.log.unstable.entries))
@@ -66,13 +68,13 @@ async def test_shards_whose_entries_are_never_acknowledged_do_not_stop_the_other
         await asyncio.sleep(2)
         for node in world.nodes.values():
             limit(node)
-        step = deaf.host.core._step
+        step = deaf.multiraft.core._step
 
         def step_some(replica, message):
             if replica.group not in GROUPS[:ignored] or message.type is not MessageType.APPEND:
                 step(replica, message)
 
-        deaf.host.core._step = step_some
+        deaf.multiraft.core._step = step_some
         await put_in_each(world)
         await asyncio.sleep(0.5)
         assert has_applied(deaf, first, GROUPS[ignored:]) == (ignored == 1), "eight ignored shards use up the room"

@@ -20,7 +20,7 @@ REPLAY = ReadChanges(0, b"", [(b"", 0)], b"")
 async def slow_scans(world, monkeypatch):
     """The node, and a list that grows by (shard, operation type) as it executes reads."""
     (node,) = world.nodes.values()
-    await world.until(lambda: all(one.leads for one in node.host.core.replicas.values()))
+    await world.until(lambda: all(one.leads for one in node.multiraft.core.replicas.values()))
     await node.put(b"k", b"v")
     await node.get(b"k")
     executed, real = [], ShardState.read

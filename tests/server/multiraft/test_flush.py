@@ -1,4 +1,4 @@
-"""Flushes on simulated hosts, with damaged disks or concurrent activity."""
+"""Flushes on simulated nodes, with damaged disks or concurrent activity."""
 
 import asyncio
 from typing import Any
@@ -64,7 +64,7 @@ async def test_damage_under_a_put_is_found_when_that_is_flushed() -> None:
         key = keyspace_prefix(node.replica.state.descriptor.keyspace) + b"0"
 
         def same() -> bool:
-            replica = node.host.core.replicas.get(SHARD)  # None while it is recreated
+            replica = node.multiraft.core.replicas.get(SHARD)  # None while it is recreated
             healthy = replica is not None and not (replica.failed or replica.installing or replica.has_damage)
             return healthy and node.states.get(key) == leader.states.get(key) is not None
 
@@ -122,14 +122,14 @@ async def test_a_flush_writes_nothing_of_a_shard_that_gives_way_to_a_snapshot(mo
         await write(leader, 60)
         await flush(world, leader)
         await asyncio.sleep(10.0)  # its connections end, and with them what was in progress
-        mark = node.host.lifecycle.merge_apply.mark
+        mark = node.multiraft.lifecycle.merge_apply.mark
 
         def mark_and_flush(*arguments: Any) -> None:
             node.log.submit([], nobody_waits)  # later submissions share one commit
             mark(*arguments)
-            assert node.host.flusher.begin()
+            assert node.multiraft.flusher.begin()
 
-        monkeypatch.setattr(node.host.lifecycle.merge_apply, "mark", mark_and_flush)
+        monkeypatch.setattr(node.multiraft.lifecycle.merge_apply, "mark", mark_and_flush)
         node.disk.latency = lambda: 0.1
         commits = node.disk.state_env.last_id
         world.network.heal()

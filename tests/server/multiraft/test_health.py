@@ -70,16 +70,16 @@ def refusals(answers: list[Answer]) -> list[Answer]:
 
 
 def led_by(node: SimNode) -> list[int]:
-    return [group for group in node.host.core.replicas if node.host.leads(group)]
+    return [group for group in node.multiraft.core.replicas if node.multiraft.leads(group)]
 
 
 async def give_all(world: World, to: SimNode) -> None:
-    for group, replica in to.host.core.replicas.items():
+    for group, replica in to.multiraft.core.replicas.items():
         for node in world.others(to):
-            if node.host.leads(group):
-                node.host.core.replicas[group].raw.transfer_leader(replica.replica_id)
-                node.host.mark(node.host.core.replicas[group])
-    await world.until(lambda: len(led_by(to)) == len(to.host.core.replicas))
+            if node.multiraft.leads(group):
+                node.multiraft.core.replicas[group].raw.transfer_leader(replica.replica_id)
+                node.multiraft.mark(node.multiraft.core.replicas[group])
+    await world.until(lambda: len(led_by(to)) == len(to.multiraft.core.replicas))
 
 
 @pytest.mark.slow
@@ -108,7 +108,7 @@ def test_a_leader_whose_disk_is_slow_hands_over_and_may_lead_again(seconds: floa
             assert not sick.environment.health.record.is_stalled
             await give_all(world, sick)
             assert refusals(await write(world, 5.0)) == []
-            assert sick.host.leads(SHARD)
+            assert sick.multiraft.leads(SHARD)
 
     body()
 
@@ -141,13 +141,13 @@ async def test_the_leadership_goes_to_a_node_whose_disk_is_well() -> None:
         await give_all(world, leader)
         for group in (SHARD, FIRST_MORE):
             for name in "de":
-                await ReplicaChange(leader.host, group, timeout_seconds=10).add(world.nodes[name].node)
+                await ReplicaChange(leader.multiraft, group, timeout_seconds=10).add(world.nodes[name].node)
         other = world.nodes["e"]
         disks.take(HANGS_SECONDS, [leader, other])
         answers = await write(world, 10.0)
         assert len(refusals(answers)) <= 1.0 / PAUSE_SECONDS
         for group in (SHARD, FIRST_MORE):
-            (new,) = [node for node in world.nodes.values() if node.host.leads(group)]
+            (new,) = [node for node in world.nodes.values() if node.multiraft.leads(group)]
             assert new not in (leader, other)
         assert other.environment.metrics.elections == 0, "nobody has asked it to lead"
 

@@ -27,11 +27,11 @@ def running(world: World) -> list[SimNode]:
 
 
 def replica(node: SimNode, group: int) -> Replica:
-    return node.host.core.replicas[group]
+    return node.multiraft.core.replicas[group]
 
 
 def awake(node: SimNode) -> set[int]:
-    return set(node.host.core.hibernation.awake)
+    return set(node.multiraft.core.hibernation.awake)
 
 
 def all_asleep(world: World) -> bool:
@@ -40,12 +40,12 @@ def all_asleep(world: World) -> bool:
 
 def leader_of(world: World, group: int) -> SimNode | None:
     """Return the leader with the highest term, if any."""
-    leading = [node for node in running(world) if node.host.leads(group)]
+    leading = [node for node in running(world) if node.multiraft.leads(group)]
     return max(leading, key=lambda node: replica(node, group).raw.term, default=None)
 
 
 def groups_of(world: World) -> list[int]:
-    return sorted(world.founders[0].host.core.replicas)
+    return sorted(world.founders[0].multiraft.core.replicas)
 
 
 def terms(world: World) -> dict[int, int]:
@@ -69,7 +69,7 @@ async def spread(world: World) -> None:
         assert leader is not None
         if leader is not wanted:
             replica(leader, group).raw.transfer_leader(_id_on(leader, group, wanted))
-            leader.host.mark(replica(leader, group))
+            leader.multiraft.mark(replica(leader, group))
     await world.until(lambda: all(leader_of(world, one) is world.founders[one % 3] for one in groups_of(world)))
     await asleep(world)
 
@@ -101,7 +101,7 @@ async def test_idle_groups_sleep_and_nothing_is_sent() -> None:
         assert all_asleep(world)
         assert terms(world) == before
         for node in running(world):
-            assert node.host.core.role_counts()["hibernating"] == 22
+            assert node.multiraft.core.role_counts()["hibernating"] == 22
 
 
 @simulated
@@ -185,7 +185,7 @@ async def test_a_transfer_wakes_and_the_next_leader_puts_to_sleep() -> None:
         old = leader_of(world, SHARD)
         assert old is not None
         assert old.replica.transfer_away(), "members that sleep can take the leadership"
-        old.host.mark(old.replica)
+        old.multiraft.mark(old.replica)
         await world.until(lambda: leader_of(world, SHARD) not in (None, old), seconds=0.1)
         await asleep(world)
 
@@ -196,7 +196,7 @@ async def test_a_sleeping_leader_hands_over_at_a_stop() -> None:
         await spread(world)
         node = world.founders[0]
         began = asyncio.get_running_loop().time()
-        await node.host.hand_over()
+        await node.multiraft.hand_over()
         assert asyncio.get_running_loop().time() - began < 0.2
         assert not led_from(world, node)
 
@@ -244,7 +244,7 @@ async def test_a_killed_node_wakes_exactly_the_groups_that_it_led() -> None:
 
 
 def groups_of_running(world: World) -> list[int]:
-    return sorted(running(world)[0].host.core.replicas)
+    return sorted(running(world)[0].multiraft.core.replicas)
 
 
 def terms_of_running(world: World) -> dict[int, int]:
@@ -283,10 +283,10 @@ async def test_a_member_that_comes_while_its_leader_falls_asleep_is_not_left_beh
         assert isinstance(await leader.put(b"k", b"v"), Results)
         await asyncio.sleep(0.2)
         raw = leader.replica.raw
-        assert raw.sleep(leader.host.core.hibernation.absent(leader.replica))
-        leader.host.mark(leader.replica)
+        assert raw.sleep(leader.multiraft.core.hibernation.absent(leader.replica))
+        leader.multiraft.mark(leader.replica)
         assert not raw.asleep, "the other member has to agree"
-        leader.host.on_peer_up(victim.node, "another process", 0)
+        leader.multiraft.on_peer_up(victim.node, "another process", 0)
         await asyncio.sleep(0.1)
         assert not raw.asleep
 
@@ -319,9 +319,11 @@ async def test_a_leader_that_is_not_heard_of_is_replaced_in_the_time_of_an_awake
         loop = asyncio.get_running_loop()
         began = loop.time()
         world.isolate(victim)
-        await world.until(lambda: all(any(one.host.leads(group) for one in others) for group in orphans))
+        await world.until(lambda: all(any(one.multiraft.leads(group) for one in others) for group in orphans))
         assert loop.time() - began < 2 * TIMEOUT_SECONDS + 0.3
-        await world.until(lambda: not any(victim.host.leads(group) for group in orphans), seconds=2 * TIMEOUT_SECONDS)
+        await world.until(
+            lambda: not any(victim.multiraft.leads(group) for group in orphans), seconds=2 * TIMEOUT_SECONDS
+        )
         for group in set(groups_of(world)) - orphans:
             assert max(replica(one, group).raw.term for one in others) == before[group]
         await world.until(lambda: not any(map(awake, others)))
@@ -392,7 +394,7 @@ async def test_a_sleeping_leader_that_loses_its_quorum_steps_down() -> None:
         assert leader is not None
         for other in world.others(leader):
             await other.crash()
-        await world.until(lambda: not leader.host.leads(SHARD), seconds=3 * TIMEOUT_SECONDS)
+        await world.until(lambda: not leader.multiraft.leads(SHARD), seconds=3 * TIMEOUT_SECONDS)
         answer = await leader.put(b"k", b"v", timeout_ms=200)
         assert isinstance(answer, Refused)
         assert answer.code == Code.NOT_LEADER
@@ -430,7 +432,7 @@ async def test_a_follower_that_hibernates_just_after_its_leader_died_is_woken() 
         (follower, _) = world.others(leader)
         assert isinstance(await leader.put(b"k", b"v"), Results)
         await asyncio.sleep(0.1)
-        core = follower.host.core
+        core = follower.multiraft.core
         core.liveness.on_gone(leader.node)
         raw = follower.replica.raw
         sleep = Message(
@@ -456,7 +458,9 @@ async def test_a_stopped_leader_wakes_its_members_at_once() -> None:
         await asleep(world)
         old = leader_of(world, SHARD)
         assert old is not None
-        await world.until(lambda: old.host.core.hibernation._ticks % 15 == 3)  # the next repeated wake-up is far off
+        await world.until(
+            lambda: old.multiraft.core.hibernation._ticks % 15 == 3
+        )  # the next repeated wake-up is far off
         old.replica.fail("a test")
         await asyncio.sleep(0.03)
         for other in world.others(old):
@@ -475,7 +479,7 @@ async def test_a_stopped_leader_on_a_living_node_is_replaced() -> None:
         await asyncio.sleep(0.05)
         world.network.latency_model.loss = 0.0
         others = world.others(old)
-        await world.until(lambda: any(one.host.leads(SHARD) for one in others), seconds=4 * TIMEOUT_SECONDS)
+        await world.until(lambda: any(one.multiraft.leads(SHARD) for one in others), seconds=4 * TIMEOUT_SECONDS)
         assert role_of(old) == "failed"
 
 
@@ -521,7 +525,7 @@ def test_campaigns_are_bounded_and_every_group_has_a_leader_soon(monkeypatch: py
                 assert leader is not None
                 if leader is not victim:
                     replica(leader, group).raw.transfer_leader(_id_on(leader, group, victim))
-                    leader.host.mark(replica(leader, group))
+                    leader.multiraft.mark(replica(leader, group))
             await world.until(lambda: len(led_from(world, victim)) == 102)
             await asleep(world)
             before = terms(world)
@@ -530,7 +534,7 @@ def test_campaigns_are_bounded_and_every_group_has_a_leader_soon(monkeypatch: py
             most = 0
             while not all(leader_of(world, group) for group in groups_of_running(world)):
                 for node in running(world):
-                    roles = node.host.core.role_counts()
+                    roles = node.multiraft.core.role_counts()
                     most = max(most, int(roles["candidate"] + roles["pre_candidate"]))
                 await asyncio.sleep(0.002)
             assert asyncio.get_running_loop().time() - began < 0.6
@@ -550,7 +554,7 @@ async def test_no_group_campaigns_without_a_reachable_quorum() -> None:
         node = world.founders[0]
         for other in world.others(node):
             await other.crash()
-        await world.until(lambda: not any(node.host.leads(group) for group in groups_of(world)))
+        await world.until(lambda: not any(node.multiraft.leads(group) for group in groups_of(world)))
         await asyncio.sleep(5 * TIMEOUT_SECONDS)
         sent = node.environment.metrics.raft_messages_sent + node.environment.metrics.raft_messages_dropped
         await asyncio.sleep(60)
@@ -574,13 +578,13 @@ def test_few_campaigns_at_a_time_are_enough(patch: int, monkeypatch: pytest.Monk
                 await node.crash()
             for node in world.founders[:2]:
                 await node.boot()
-            world.founders[1].host.core.replicas[FIRST_MORE].fail("a test")
+            world.founders[1].multiraft.core.replicas[FIRST_MORE].fail("a test")
             most = 0
             wanted = set(groups_of(world)) - {FIRST_MORE}
             began = asyncio.get_running_loop().time()
             while not all(leader_of(world, group) for group in wanted):
                 for node in running(world):
-                    roles = node.host.core.role_counts()
+                    roles = node.multiraft.core.role_counts()
                     most = max(most, int(roles["candidate"] + roles["pre_candidate"]))
                 await asyncio.sleep(0.002)
             assert most <= patch + 3, "with those that have had no outcome for a while, and count no more"
@@ -606,12 +610,14 @@ def test_promises_to_a_silent_leader_run_out_while_campaigns_wait_for_their_turn
                 assert leader is not None
                 if leader is not victim:
                     replica(leader, group).raw.transfer_leader(_id_on(leader, group, victim))
-                    leader.host.mark(replica(leader, group))
+                    leader.multiraft.mark(replica(leader, group))
             await world.until(lambda: len(led_from(world, victim)) == 42)
             await asleep(world)
             world.isolate(victim)
             others = world.others(victim)
-            await world.until(lambda: all(any(one.host.leads(group) for one in others) for group in groups_of(world)))
+            await world.until(
+                lambda: all(any(one.multiraft.leads(group) for one in others) for group in groups_of(world))
+            )
 
     body()
 

@@ -36,7 +36,7 @@ class Chaos:
         return list(self.world.nodes.values())
 
     def leaders(self, group: int) -> list[SimNode]:
-        return [node for node in self.nodes if node.running and node.host.leads(group)]
+        return [node for node in self.nodes if node.running and node.multiraft.leads(group)]
 
     async def write(self, group: int) -> None:
         """Write to the current leader at intervals. The next linearizable read must see each write."""
@@ -69,12 +69,14 @@ class Chaos:
 
     @staticmethod
     def replica(node: SimNode, group: int) -> Replica:
-        return node.host.core.replicas[group]
+        return node.multiraft.core.replicas[group]
 
     async def step(self) -> None:
         world, rng = self.world, self.world.rng
         down = [node for node in self.nodes if not node.running]
-        failed = [node for node in self.nodes if node.running and any(map(_failed, node.host.core.replicas.values()))]
+        failed = [
+            node for node in self.nodes if node.running and any(map(_failed, node.multiraft.core.replicas.values()))
+        ]
         faults = ("crash", "replace", "isolate", "cut", "pair", "transfer", "stop")
         action = rng.choice((*faults, "boot", "heal", "heal", "heal"))
         node = rng.choice(self.nodes)
@@ -98,7 +100,7 @@ class Chaos:
             for leader in self.leaders(rng.choice(GROUPS)):
                 for group in GROUPS:
                     self.replica(leader, group).transfer_away()
-                    leader.host.mark(self.replica(leader, group))
+                    leader.multiraft.mark(self.replica(leader, group))
 
     def check(self) -> None:
         running = [node for node in self.nodes if node.running]
@@ -107,7 +109,7 @@ class Chaos:
             assert not node.fatal, (node.name, node.fatal)
             if not node.running:
                 continue
-            core = node.host.core
+            core = node.multiraft.core
             for group, replica in core.replicas.items():
                 if group in core.dirty or group in core.hibernation.awake or replica.failed or replica.installing:
                     continue
@@ -119,7 +121,7 @@ class Chaos:
         world = self.world
         world.network.heal()
         for node in self.nodes:
-            if not node.running or any(map(_failed, node.host.core.replicas.values())):
+            if not node.running or any(map(_failed, node.multiraft.core.replicas.values())):
                 await _restart(node)
         self.stopped = True
         for group in GROUPS:
@@ -134,7 +136,7 @@ class Chaos:
                 (found,) = answer.results
                 assert isinstance(found, Found), (group, key)
                 assert found.value == value, (group, key)
-        await world.until(lambda: not any(node.host.core.hibernation.awake for node in self.nodes))
+        await world.until(lambda: not any(node.multiraft.core.hibernation.awake for node in self.nodes))
         for group in GROUPS:
             ends = {(self.replica(node, group).raw.term, self.replica(node, group).raw.applied) for node in self.nodes}
             assert len(ends) == 1, (group, ends)

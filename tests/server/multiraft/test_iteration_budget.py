@@ -1,6 +1,6 @@
 """One loop iteration applies a bounded number of operations, and nothing is lost, reordered or starved.
 
-Simulated hosts have a tiny bound, and the tests count the operations around HostCore.apply.
+Simulated hosts have a tiny bound, and the tests count the operations around MultiRaftCore.apply.
 """
 
 import asyncio
@@ -9,7 +9,7 @@ import itertools
 import pytest
 
 from kvstore.operations import DeleteRange, Found, Put, RangeDeleted
-from kvstore.server.multiraft.core import Effects, HostCore
+from kvstore.server.multiraft.core import Effects, MultiRaftCore
 from kvstore.server.replica import apply as apply_module
 from kvstore.server.replica import proposals as proposals_module
 from kvstore.server.replica import read_path
@@ -24,15 +24,15 @@ WRITES = 40
 def turns(monkeypatch: pytest.MonkeyPatch) -> list[int]:
     """Record the number of operations applied in each iteration of any node, omitting iterations with none."""
     counted: list[int] = []
-    apply = HostCore.apply
+    apply = MultiRaftCore.apply
 
-    def counting(core: HostCore, effects: Effects) -> None:
+    def counting(core: MultiRaftCore, effects: Effects) -> None:
         before = core.environment.metrics.applies
         apply(core, effects)
         if done := core.environment.metrics.applies - before:
             counted.append(done)
 
-    monkeypatch.setattr(HostCore, "apply", counting)
+    monkeypatch.setattr(MultiRaftCore, "apply", counting)
     monkeypatch.setattr(apply_module, "APPLIED_PER_ITERATION_MAX", BOUND)
     return counted
 
@@ -76,7 +76,7 @@ async def test_no_shard_is_starved(turns: list[int], monkeypatch: pytest.MonkeyP
     monkeypatch.setattr(proposals_module, "ENTRY_OPERATIONS_MAX", 3)
     async with World(nodes=1, more=1) as world:
         (node,) = world.nodes.values()
-        await world.until(lambda: all(one.is_leader for one in node.host.core.replicas.values()))
+        await world.until(lambda: all(one.is_leader for one in node.multiraft.core.replicas.values()))
         busy = [node.mutate(*[Put(0, b"k%d" % number, b"v") for number in range(3)]) for _ in range(60)]
         quiet = node.put(b"k", b"v", shard=FIRST_MORE)
         assert isinstance(await quiet, Results)

@@ -38,7 +38,7 @@ def slow_down(node, monkeypatch):
 async def flush(world, node):
     store = node.environment.state_store
     node.environment.flush_wanted = True
-    await world.until(lambda: not store.table_commands and not node.host.flusher.in_flight)
+    await world.until(lambda: not store.table_commands and not node.multiraft.flusher.in_flight)
 
 
 async def cold_leader(world):
@@ -67,8 +67,8 @@ async def hold_back(leader, monkeypatch, *operations):
 
 def gets(node, *keys):
     future = asyncio.get_running_loop().create_future()
-    node.host.core.gets.add(Gets(1, node.replica.state.descriptor.keyspace, list(keys)), future.set_result)
-    node.host.begin_reads_soon()
+    node.multiraft.core.gets.add(Gets(1, node.replica.state.descriptor.keyspace, list(keys)), future.set_result)
+    node.multiraft.begin_reads_soon()
     return future
 
 
@@ -185,7 +185,7 @@ async def test_no_get_passes_an_entry_of_another_leader(monkeypatch):
         monkeypatch.setattr(new.environment.long_work.apply, "call", lambda *_, first: None)
         await old.mutate(batch(b"new"), Put(0, b"other", b"new"))
         old.replica.raw.transfer_leader(new.replica.replica_id)
-        old.host.mark(old.replica)
+        old.multiraft.mark(old.replica)
         await world.until(lambda: new.replica.is_leader)
         get = new.get(b"other")
         await asyncio.sleep(0.2)

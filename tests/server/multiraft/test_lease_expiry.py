@@ -1,4 +1,4 @@
-"""When leases expire on simulated hosts, in virtual time."""
+"""When leases expire on simulated nodes, in virtual time."""
 
 import asyncio
 
@@ -134,7 +134,7 @@ async def test_time_behind_in_apply_is_not_charged(monkeypatch):
         leader = await world.leader()
         await leased(leader, 4, b"1")
         with monkeypatch.context() as patch:
-            patch.setattr(leader.host.core.applier, "apply_committed", lambda replica: None)
+            patch.setattr(leader.multiraft.core.applier, "apply_committed", lambda replica: None)
             for _ in range(12):
                 leader.mutate(GrantLease(0, 2, 60_000))
                 await asyncio.sleep(0.5)
@@ -187,7 +187,7 @@ async def test_repeated_outages_do_not_keep_a_lease_alive():
 async def test_keyspaces_take_turns_in_upkeep(monkeypatch):
     async with World(nodes=1, more=1) as world:
         leader, visited = await world.leader(), []
-        upkeep = leader.host.core.upkeep
+        upkeep = leader.multiraft.core.upkeep
         for number in range(8):
             await split_at(leader, b"%c" % (0x7A - number), CHILD + 100 + number)
 

@@ -1,4 +1,4 @@
-"""Peer liveness tracking and campaign order, tested with tables and without hosts."""
+"""Peer liveness tracking and campaign order, tested with tables and without nodes."""
 
 import random
 

@@ -343,7 +343,7 @@ async def test_a_large_delete_passes_over_damage(monkeypatch):
 
 
 def change(copy):
-    return ReplicaChange(copy.node.host, SHARD, timeout_seconds=60)
+    return ReplicaChange(copy.node.multiraft, SHARD, timeout_seconds=60)
 
 
 @pytest.mark.parametrize("settings", [NATIVE, BLIND], ids=["native", "blind"])
@@ -370,14 +370,14 @@ async def test_a_learner_never_gets_a_snapshot_from_before_the_healing(settings)
     async with only_copy(settings, spare=1) as copy:
         await fill(copy)
         (spare,) = copy.world.others(copy.node)
-        snapshots, healed = copy.node.host.snapshots, asyncio.Event()
+        snapshots, healed = copy.node.multiraft.snapshots, asyncio.Event()
         count_as_copy = snapshots._count_receiver_as_copy
 
         async def heal_first(*arguments):
             if not healed.is_set():
                 copy.damage(b"k")
                 await copy.write(HEALS[0])
-                copy.node.host.flusher.begin()
+                copy.node.multiraft.flusher.begin()
                 healed.set()
             await count_as_copy(*arguments)
 
@@ -457,8 +457,8 @@ async def test_a_loss_that_has_ended_changes_nothing_for_later_entries(attempts)
 async def test_a_report_that_is_queued_as_a_pass_ends_does_not_outlive_the_damage():
     async with only_copy() as copy:
         node, error = copy.node, DamagedRecord("a record that has been healed since")
-        node.host.repairs.report(node.replica, error)
-        scrubber = Scrubber(node.host, node.log, node.states, suspect=False)
+        node.multiraft.repairs.report(node.replica, error)
+        scrubber = Scrubber(node.multiraft, node.log, node.states, suspect=False)
         check = scrubber._check_records
 
         async def check_and_report(*arguments):

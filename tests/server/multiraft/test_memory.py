@@ -140,7 +140,7 @@ async def test_the_budget_limits_what_is_in_flight_to_a_stalled_follower():
         for _ in range(100):
             await leader.put(b"k", bytes(100_000))
         half = follower.environment.memory.batch_bytes_max // 2
-        assert half - 200_000 < follower.host.environment.log_store.queued_bytes < half + 100_000
+        assert half - 200_000 < follower.multiraft.environment.log_store.queued_bytes < half + 100_000
 
 
 @simulated
@@ -148,7 +148,7 @@ async def test_a_follower_whose_pools_are_full_is_sent_less_and_counts_what_it_h
     async with World(memory_bytes=BUDGET_BYTES_MIN) as world:
         leader = await world.leader()
         follower = world.others(leader)[0]
-        memory, log = follower.environment.memory, follower.host.environment.log_store
+        memory, log = follower.environment.memory, follower.multiraft.environment.log_store
         follower.disk.latency = lambda: 30.0
         with Hold(memory.open_watches, "a", memory.account.total):
             await asyncio.sleep(2)

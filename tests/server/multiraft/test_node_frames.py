@@ -1,4 +1,4 @@
-"""Gets and Writes frames on hosts with virtual time: they agree with Read and Mutate, and isolate a stuck shard."""
+"""Gets and Writes frames on nodes with virtual time: they agree with Read and Mutate, and isolate a stuck shard."""
 
 import asyncio
 import random
@@ -10,7 +10,7 @@ from kvstore.base.errors import Code
 from kvstore.base.limits import KEY_BYTES_MAX, MIB
 from kvstore.operations import Batch, Cas, Delete, Found, Incr, Put
 from kvstore.server.config.node import ReadMode
-from kvstore.server.multiraft.gauges import add_host_gauges
+from kvstore.server.multiraft.gauges import add_group_gauges
 from kvstore.server.multiraft.reads.gets import WAITING_KEYS_MAX
 from kvstore.wire.stream import HANDED_BACK, Gets, Written
 from tests.server.multiraft.connections import KEYSPACE, Connection, read, two_shards
@@ -84,9 +84,9 @@ async def test_a_replaced_leader_serves_nothing(monkeypatch):
         connection = Connection(old)
         assert await connection.get(b"k") == [None]
         drop_messages(monkeypatch, old, lambda one: one.group)
-        monkeypatch.setattr(old.host.core, "tick", lambda now_ms, heard: [])
+        monkeypatch.setattr(old.multiraft.core, "tick", lambda now_ms, heard: [])
         await (await world.leader(among=world.others(old))).put(b"k", b"new")
-        assert old.host.leads(SHARD)
+        assert old.multiraft.leads(SHARD)
         assert await connection.get(b"k") == [HANDED_BACK]
 
 
@@ -94,7 +94,7 @@ async def test_a_replaced_leader_serves_nothing(monkeypatch):
 async def test_a_split_during_the_round_hands_the_key_back(monkeypatch):
     async with World() as world:
         leader = await world.leader()
-        gets, replies = leader.host.core.gets, []
+        gets, replies = leader.multiraft.core.gets, []
         with monkeypatch.context() as patch:
             patch.setattr(gets, "on_reply", lambda *reply: replies.append(reply))
             patch.setattr(gets, "tick", lambda now_ms: None)
@@ -111,7 +111,7 @@ async def test_silent_nodes_and_a_full_queue_hand_keys_back():
         world.isolate(leader)
         frames = WAITING_KEYS_MAX // 1_024 + 2
         *queued, excess = [Connection(leader).ask(Gets(1, KEYSPACE, [b"k"] * 1_024)) for _ in range(frames)]
-        add_host_gauges(leader.environment.metrics, leader.host)
+        add_group_gauges(leader.environment.metrics, leader.multiraft)
         assert leader.environment.metrics.gauge("kvstore_queue_depth")["reads"] == WAITING_KEYS_MAX // 1_024
         async with asyncio.timeout(0.001):
             replies = [await excess]

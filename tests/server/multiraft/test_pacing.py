@@ -1,4 +1,4 @@
-"""Held proposals and deferred followers, on whole hosts in virtual time."""
+"""Held proposals and deferred followers, on whole nodes in virtual time."""
 
 import asyncio
 
@@ -61,7 +61,7 @@ async def test_a_lone_caller_is_proposed_without_a_turn_of_the_loop() -> None:
         for _ in range(20):
             index = leader.replica.raw.last_index
             write = leader.put(b"k", b"v")
-            leader.host.begin_writes()
+            leader.multiraft.begin_writes()
             assert leader.replica.raw.last_index == index + 1
             assert isinstance(await write, Results)
 
@@ -70,7 +70,7 @@ async def test_a_lone_caller_is_proposed_without_a_turn_of_the_loop() -> None:
 async def test_a_stuck_group_holds_others_once_and_briefly() -> None:
     async with World(more=1, **QUIET) as world:
         leader = await world.leader()
-        await world.until(lambda: leader.host.leads(FIRST_MORE))
+        await world.until(lambda: leader.multiraft.leads(FIRST_MORE))
         for node in world.others(leader):
             node.replica.fail("stopped by the test")
         for held in (True, False, False):
@@ -78,7 +78,7 @@ async def test_a_stuck_group_holds_others_once_and_briefly() -> None:
             await asyncio.sleep(0.0001)
             put = asyncio.ensure_future(timed_put(leader, FIRST_MORE))
             await asyncio.sleep(0.0001)
-            assert bool(leader.host.core.pacer.held) == held
+            assert bool(leader.multiraft.core.pacer.held) == held
             assert await put < LATE_SECONDS_MAX
             assert not stuck.done()
 

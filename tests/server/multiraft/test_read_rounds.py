@@ -1,6 +1,6 @@
 """ReadIndex rounds: which peers are asked, how soon a round is retried, and that only a quorum confirms it.
 
-Hosts run on virtual time. The tests count their messages, or drop those to one host.
+Nodes run on virtual time. The tests count their messages, or drop those to one node.
 """
 
 import asyncio
@@ -46,12 +46,12 @@ def heard_by(nodes: Iterable[SimNode]) -> Iterator[list[tuple[str, MessageType]]
                 messages: list[GroupMessage],
                 *,
                 node: SimNode = node,
-                take: Take = node.host.core.on_messages,
+                take: Take = node.multiraft.core.on_messages,
             ) -> None:
                 rounds.extend((node.name, one.message.type) for one in messages if is_round(one))
                 take(source, messages)
 
-            patch.setattr(node.host.core, "on_messages", on_messages)
+            patch.setattr(node.multiraft.core, "on_messages", on_messages)
         yield rounds
 
 
@@ -160,17 +160,19 @@ async def test_a_leader_without_a_quorum_looks_once_at_a_time_however_many_reads
         leader = await ready(world)
         world.isolate(leader)
         looks = 0
-        look = leader.host.core.read_index.repeat
+        look = leader.multiraft.core.read_index.repeat
 
         def counted() -> None:
             nonlocal looks
             looks += 1
             assert looks < 1_000
-            leader.host.core.read_rounds.want(leader.host.core.replicas[SHARD])  # like a read that cannot start
+            leader.multiraft.core.read_rounds.want(
+                leader.multiraft.core.replicas[SHARD]
+            )  # like a read that cannot start
             look()
 
         with pytest.MonkeyPatch.context() as patch:
-            patch.setattr(leader.host.core.read_index, "repeat", counted)
+            patch.setattr(leader.multiraft.core.read_index, "repeat", counted)
             reads = [leader.get(b"k", timeout_ms=150) for _ in range(20)]
             assert all(isinstance(one, Refused) for one in await asyncio.gather(*reads))
         assert 1 <= looks <= 300 / ASK_ALL_MS
@@ -188,7 +190,7 @@ async def test_a_read_sees_what_was_answered_before_it_began() -> None:
                 continue
             if number % 10 == 5:
                 leader.replica.transfer_away()
-                leader.host.mark(leader.replica)
+                leader.multiraft.mark(leader.replica)
             answers = await asyncio.gather(*(node.get(b"k", timeout_ms=400) for node in world.nodes.values()))
             assert {value_of(one) for one in answers if isinstance(one, Results)} <= {value}
 

@@ -36,7 +36,7 @@ async def scrubbed(nodes=3):
         await asyncio.sleep(3)
         tasks = {}
         for node in world.founders:
-            scrubber = Scrubber(node.host, node.environment.log_store, node.states, suspect=False)
+            scrubber = Scrubber(node.multiraft, node.environment.log_store, node.states, suspect=False)
             tasks[node] = asyncio.create_task(scrubber.run())
         await asyncio.sleep(1)
         try:
@@ -186,7 +186,7 @@ async def test_a_state_that_is_older_than_its_log_is_lost():
 async def test_a_verification_that_outlasts_its_caller_serves_the_retry_and_no_later_one():
     async with scrubbed() as (world, _):
         node = await world.leader()
-        snapshots, opened = node.host.snapshots, []
+        snapshots, opened = node.multiraft.snapshots, []
         open_snapshot = node.states.open_snapshot
         node.states.open_snapshot = lambda *shard: opened.append(shard) or open_snapshot(*shard)
         first = asyncio.create_task(snapshots.verify(node.replica))
@@ -203,5 +203,5 @@ async def test_a_file_that_cannot_be_opened_for_a_snapshot_is_repaired():
     async with scrubbed() as (world, _):
         node = await world.leader()
         set_stored(node.disk.state_env, STATE_LAYOUT.commit_key, None)
-        assert node.host.snapshots._open(node.replica, node.replica.state) is None
+        assert node.multiraft.snapshots._open(node.replica, node.replica.state) is None
         assert isinstance(node.environment.work.damaged[SHARD], FileDamaged)

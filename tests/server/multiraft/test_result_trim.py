@@ -22,12 +22,12 @@ PART_BYTES = 100_000
 async def leader_of_small_nodes(world):
     for node in world.nodes.values():
         learn(node)
-        node.host.environment.memory.stored_results.total = PART_BYTES
+        node.multiraft.environment.memory.stored_results.total = PART_BYTES
     return await world.leader()
 
 
 def sessions_of(world, shard=SHARD):
-    return [node.host.core.replicas[shard].state.sessions for node in world.nodes.values()]
+    return [node.multiraft.core.replicas[shard].state.sessions for node in world.nodes.values()]
 
 
 @pytest.mark.parametrize(("sizes", "part"), [([], inf), ([4, 6], inf), ([1, 50], 9), ([2, 9, 9], 4), ([9, 9], 5)])
@@ -51,7 +51,7 @@ async def test_the_oldest_results_go_first_and_recent_ones_stay():
         assert list(first.table) == ids[-len(first.table) :]
         assert all((one.table.keys(), one.floor) == (first.table.keys(), first.floor) for one in others)
         assert first.floor > first_ms
-        assert leader.host.environment.metrics.result_trims
+        assert leader.multiraft.environment.metrics.result_trims
         assert (await leader.mutate(Incr(1, b"count", 1), session=ids[-1])).results[0].value == b"300"
 
 
@@ -73,8 +73,8 @@ async def test_a_large_result_shrinks_soon_and_evicts_nothing():
 async def test_an_idle_shard_gives_up_its_expired_results():
     async with World(more=1) as world:
         leader = await leader_of_small_nodes(world)
-        await world.until(lambda: any(one.host.leads(FIRST_MORE) for one in world.nodes.values()))
-        other = next(one for one in world.nodes.values() if one.host.leads(FIRST_MORE))
+        await world.until(lambda: any(one.multiraft.leads(FIRST_MORE) for one in world.nodes.values()))
+        other = next(one for one in world.nodes.values() if one.multiraft.leads(FIRST_MORE))
         answer = await other.mutate(Put(1, b"k", b""), session=os.urandom(16), shard=FIRST_MORE)
         assert type(answer) is Results, answer
         await asyncio.sleep(SESSION_WINDOW_MS / 1_000 + 1)

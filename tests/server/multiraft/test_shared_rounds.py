@@ -1,6 +1,6 @@
 """ReadIndex rounds shared by all groups take few messages, and never let a deposed leader serve a read.
 
-Hosts with extra groups run on virtual time. The tests count their messages, or drop those to one host.
+Nodes with extra groups run on virtual time. The tests count their messages, or drop those to one node.
 """
 
 import asyncio
@@ -16,7 +16,7 @@ MORE = 20
 
 
 def led_by(node: SimNode) -> list[int]:
-    core = node.host.core
+    core = node.multiraft.core
     return [group for group in range(FIRST_MORE, FIRST_MORE + MORE) if core.replicas[group].leads is not None]
 
 
@@ -60,7 +60,7 @@ async def test_a_deposed_leader_serves_no_stale_read() -> None:
         old = await world.leader()
         await old.put(b"k", b"old")
         assert value_of(await old.get(b"k")) == b"old"
-        core = old.host.core
+        core = old.multiraft.core
         take = core.on_messages
         with pytest.MonkeyPatch.context() as patch:
             patch.setattr(
@@ -71,7 +71,7 @@ async def test_a_deposed_leader_serves_no_stale_read() -> None:
             await world.until(lambda: any(node.replica.leads for node in others))
             (new,) = world.leaders(among=others)
             assert isinstance(await new.put(b"k", b"new"), Results)
-            assert old.host.leads(SHARD)
+            assert old.multiraft.leads(SHARD)
             read = old.get(b"k", timeout_ms=1_000)
             await asyncio.sleep(2)
             assert not read.done(), "nobody has confirmed it, and no tick ends it"

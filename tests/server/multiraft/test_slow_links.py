@@ -18,7 +18,7 @@ def hold_up_messages(world, nodes):
     stack = ExitStack()
     patch = stack.enter_context(pytest.MonkeyPatch.context())
     counter = itertools.count(1)
-    patch.setattr(type(nodes[0].host._transport), "delays", lambda self, node: next(counter))
+    patch.setattr(type(nodes[0].multiraft._transport), "delays", lambda self, node: next(counter))
     for node in nodes:
         stack.enter_context(deaf(node))
     return stack

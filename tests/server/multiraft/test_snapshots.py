@@ -32,22 +32,22 @@ async def test_a_sender_that_was_rebuilt_and_leads_again_hears_of_the_stream_tha
             assert isinstance(await leader.put(b"%d" % number, b"v" * 100_000), Results)
         await asyncio.sleep(0.5)  # flushed
         leader.transport._bucket.set_rate(200_000, burst=0)  # 10 s
-        await ReplicaChange(leader.host, SHARD, timeout_seconds=5).add_learner(newcomer.node)
-        await world.until(lambda: SHARD in newcomer.host.snapshots.incoming)
+        await ReplicaChange(leader.multiraft, SHARD, timeout_seconds=5).add_learner(newcomer.node)
+        await world.until(lambda: SHARD in newcomer.multiraft.snapshots.incoming)
         first = leader.replica
         first.mark_corrupt(DamagedRecord("what was read is not what was written"))
-        leader.host.mark(first)
+        leader.multiraft.mark(first)
         other = await world.leader()
-        await world.until(lambda: (one := leader.host.core.replicas.get(SHARD)) is not None and one is not first)
+        await world.until(lambda: (one := leader.multiraft.core.replicas.get(SHARD)) is not None and one is not first)
         await world.until(lambda: leader.replica.state is not None and not leader.replica.healing.damaged)
         other.replica.raw.transfer_leader(leader.replica.replica_id)
-        other.host.mark(other.replica)
+        other.multiraft.mark(other.replica)
         await world.until(lambda: leader.replica.leads is not None)
         await newcomer.crash()  # otherwise it would not contact the leader until the stream ends
         await newcomer.boot()
         place = newcomer.replica.replica_id
         await world.until(lambda: leader.replica.raw.status().progress[place].pending_snapshot > 0)
-        assert leader.host.snapshots._sending, "the first stream is still there"
+        assert leader.multiraft.snapshots._sending, "the first stream is still there"
         leader.transport._bucket.set_rate(1 << 30, burst=0)
         await world.until(lambda: newcomer.replica.raw.applied == leader.replica.raw.commit)
 
@@ -80,7 +80,7 @@ async def test_the_replica_of_a_large_shard_catches_up_under_steady_writes(monke
         await asyncio.sleep(1.0)  # flushed
         leader.transport._bucket.set_rate(500_000, burst=0)  # 4 s
         newcomer.disk.latency = lambda: 0.05
-        await ReplicaChange(leader.host, SHARD, timeout_seconds=5).add_learner(newcomer.node)
+        await ReplicaChange(leader.multiraft, SHARD, timeout_seconds=5).add_learner(newcomer.node)
         await world.until(lambda: newcomer.environment.metrics.snapshots_installed > 0)
         assert 200_000 < log_bytes() < 2_000_000
         await world.until(lambda: newcomer.replica.raw.applied + 5 > leader.replica.raw.commit)
@@ -101,11 +101,11 @@ async def test_a_snapshot_that_is_overtaken_by_the_log_is_given_up(monkeypatch: 
             assert isinstance(await leader.put(b"%d" % number, b"v" * 20_000), Results)
         await asyncio.sleep(1.0)  # flushed
         leader.transport._bucket.set_rate(5_000, burst=0)  # 80 s
-        await ReplicaChange(leader.host, SHARD, timeout_seconds=5).add_learner(newcomer.node)
-        await world.until(lambda: bool(leader.host.snapshots._sending))
+        await ReplicaChange(leader.multiraft, SHARD, timeout_seconds=5).add_learner(newcomer.node)
+        await world.until(lambda: bool(leader.multiraft.snapshots._sending))
         for _ in range(50):
             assert isinstance(await leader.put(b"0", b"v" * 20_000), Results)
-        await world.until(lambda: not leader.host.snapshots._sending, seconds=60)
+        await world.until(lambda: not leader.multiraft.snapshots._sending, seconds=60)
         leader.transport._bucket.set_rate(1 << 30, burst=0)
         await world.until(lambda: newcomer.environment.metrics.snapshots_installed == 1, seconds=60)
         await world.until(lambda: newcomer.replica.raw.applied == leader.replica.raw.commit)
@@ -139,10 +139,10 @@ async def test_many_snapshots_take_turns_on_the_loop(monkeypatch: pytest.MonkeyP
         monkeypatch.setattr(newcomer.states, "some_sessions", some_sessions)
 
         async def join(shard: int) -> None:
-            await world.until(lambda: any(node.host.leads(shard) for node in world.founders))
-            leader = next(node for node in world.founders if node.host.leads(shard))
-            await ReplicaChange(leader.host, shard, timeout_seconds=30).add_learner(newcomer.node)
-            replicas = newcomer.host.core.replicas
+            await world.until(lambda: any(node.multiraft.leads(shard) for node in world.founders))
+            leader = next(node for node in world.founders if node.multiraft.leads(shard))
+            await ReplicaChange(leader.multiraft, shard, timeout_seconds=30).add_learner(newcomer.node)
+            replicas = newcomer.multiraft.core.replicas
             await world.until(lambda: shard in replicas and replicas[shard].state is not None)
 
         await asyncio.gather(*map(join, range(FIRST_MORE, FIRST_MORE + MORE)))

@@ -74,10 +74,10 @@ async def test_child_of_a_parent_that_is_behind_waits_and_keeps_its_vote() -> No
             assert first is not None
             rest = next(node for node in world.nodes.values() if node not in (late, first))
             await first.crash()
-            await world.until(lambda: rest.host.leads(CHILD))  # needs the empty replica's vote
+            await world.until(lambda: rest.multiraft.leads(CHILD))  # needs the empty replica's vote
             term = empty.raw.term
             voted, _ = empty.log.initial_state()
-            assert (voted.term, voted.vote) == (term, rest.host.core.replicas[CHILD].replica_id)
+            assert (voted.term, voted.vote) == (term, rest.multiraft.core.replicas[CHILD].replica_id)
             assert empty.state is None
             check_ranges(world)
             await first.boot()
@@ -88,7 +88,7 @@ async def test_child_of_a_parent_that_is_behind_waits_and_keeps_its_vote() -> No
         voted, _ = child.log.initial_state()
         assert voted.term >= term
         if voted.term == term:
-            assert voted.vote == rest.host.core.replicas[CHILD].replica_id
+            assert voted.vote == rest.multiraft.core.replicas[CHILD].replica_id
         await world.until(lambda: same_state(*world.nodes.values()))
         check_ranges(world)
 
@@ -106,9 +106,9 @@ async def test_replica_added_again_waits_until_the_split_is_flushed() -> None:
         again = next(node for node in world.nodes.values() if node not in (leader, led))
         await world.until(lambda: covers_all(again) and replica_of(again, CHILD) is not None)
         assert CHILD not in again.states.shards()
-        change = ReplicaChange(led.host, CHILD, timeout_seconds=20)
+        change = ReplicaChange(led.multiraft, CHILD, timeout_seconds=20)
         await change.remove(again.node)
-        await ReplicaChange(led.host, CHILD, timeout_seconds=20).add(again.node)
+        await ReplicaChange(led.multiraft, CHILD, timeout_seconds=20).add(again.node)
         replica = replica_of(again, CHILD)
         assert replica is not None
         assert replica.replica_id > FOUNDERS_IDS_MAX
@@ -131,16 +131,16 @@ async def test_removed_child_is_not_recreated_by_the_parents_replay() -> None:
         _, led = await both_led(world)
         node = next(node for node in world.nodes.values() if node not in (leader, led))
         await world.until(lambda: replica_of(node, CHILD) is not None)
-        await ReplicaChange(led.host, CHILD, timeout_seconds=20).remove(node.node)
+        await ReplicaChange(led.multiraft, CHILD, timeout_seconds=20).remove(node.node)
         removed = replica_of(node, CHILD)
         assert removed is not None
         await world.until(lambda: removed.removed)
-        node.host.lifecycle.destroy(removed)
+        node.multiraft.lifecycle.destroy(removed)
         await asyncio.sleep(0.1)
         assert not node.states.incomplete()
         await node.crash()
         await node.boot()
-        assert node.host.core.tombstones[CHILD] == removed.replica_id
+        assert node.multiraft.core.tombstones[CHILD] == removed.replica_id
         await world.until(lambda: same_state(*world.nodes.values(), shard=SHARD))
         assert replica_of(node, CHILD) is None
         # Replayed writes from before the split are deleted with the range.
@@ -154,8 +154,8 @@ async def cut_off_the_log(world: World, leader: SimNode) -> None:
         assert isinstance(answer, Results)
     running = [node for node in world.nodes.values() if node.running]
     for node in running:
-        assert node.host.flusher.begin() or node.host.flusher.in_flight
-    await world.until(lambda: not any(node.host.flusher.in_flight for node in running))
+        assert node.multiraft.flusher.begin() or node.multiraft.flusher.in_flight
+    await world.until(lambda: not any(node.multiraft.flusher.in_flight for node in running))
     await write_some(world, CHILD)
 
 
@@ -189,7 +189,7 @@ def test_parent_healed_by_a_snapshot_from_behind_the_split(away_from: str, monke
                 late.disk.log_env.flip(log_key(SHARD, LogKind.ENTRY, 5), 3)
             await late.boot()
             if "damaged" in away_from:
-                assert late.host.lifecycle.split_apply.awaiting_replay
+                assert late.multiraft.lifecycle.split_apply.awaiting_replay
                 await world.until(lambda: (one := replica_of(late, CHILD)) is not None and one.healing.damaged)
             await world.until(lambda: same_state(*world.nodes.values(), shard=SHARD), seconds=60)
             await world.until(lambda: same_state(*world.nodes.values()), seconds=60)
@@ -216,7 +216,7 @@ async def test_learner_of_the_parent_is_one_of_the_child() -> None:
     async with World(spare=1) as world:
         leader = await filled(world)
         spare = world.nodes["d"]
-        await ReplicaChange(leader.host, SHARD, timeout_seconds=20).add_learner(spare.node)
+        await ReplicaChange(leader.multiraft, SHARD, timeout_seconds=20).add_learner(spare.node)
         await split_at(leader, b"m", CHILD)
         await both_led(world)
         await world.until(lambda: len(shards_of(spare)) == 2)
@@ -236,11 +236,11 @@ async def test_newcomer_to_the_parent_has_no_child() -> None:
     """The leader flushes first, so the snapshot holds the current parent and not the whole shard before the split."""
     async with World(spare=1) as world:
         leader = await filled(world)
-        assert leader.host.flusher.begin()
+        assert leader.multiraft.flusher.begin()
         await split_at(leader, b"m", CHILD)
         await both_led(world)
         spare = world.nodes["d"]
-        await ReplicaChange(leader.host, SHARD, timeout_seconds=20).add(spare.node)
+        await ReplicaChange(leader.multiraft, SHARD, timeout_seconds=20).add(spare.node)
         await world.until(lambda: same_state(*world.nodes.values(), shard=SHARD))
         assert replica_of(spare, CHILD) is None
         found, _ = spare.states.scan(b"\0\0\0\1m", b"\0\0\0\2", limit=10, bytes_max=1_000)
@@ -264,14 +264,14 @@ def test_replay_of_the_parent_finds_the_range_of_a_child_that_went_since(late_fo
             leader = await filled(world)
             late = next(node for node in world.nodes.values() if node is not leader)
             await world.until(lambda: late.replica.state is not None and late.replica.state.revision == 9)
-            assert late.host.flusher.begin()
-            await world.until(lambda: not late.host.flusher.in_flight)
+            assert late.multiraft.flusher.begin()
+            await world.until(lambda: not late.multiraft.flusher.in_flight)
             with deaf_for(late, late_for):
                 assert isinstance(await leader.delete(b"v"), Results)
                 await split_at(leader, b"m", CHILD)
                 _, led = await both_led(world)
-                await ReplicaChange(led.host, CHILD, timeout_seconds=20).remove(late.node)
-                again = asyncio.create_task(ReplicaChange(led.host, CHILD, timeout_seconds=20).add(late.node))
+                await ReplicaChange(led.multiraft, CHILD, timeout_seconds=20).remove(late.node)
+                again = asyncio.create_task(ReplicaChange(led.multiraft, CHILD, timeout_seconds=20).add(late.node))
                 await asyncio.sleep(0.5)
             await world.until(lambda: late.log.groups()[CHILD].replica_id > FOUNDERS_IDS_MAX)
             await world.until(lambda: not covers_all(late) and shards_of(late)[0][0] == SHARD)
@@ -295,7 +295,7 @@ async def test_range_of_an_unwanted_child_is_not_deleted_under_its_snapshot(monk
     async with World() as world:
         leader = await filled(world)
         late = next(node for node in world.nodes.values() if node is not leader)
-        split_apply, snapshots = late.host.lifecycle.split_apply, late.host.snapshots
+        split_apply, snapshots = late.multiraft.lifecycle.split_apply, late.multiraft.snapshots
         delete_unwanted, load = split_apply.delete_unwanted, snapshots._load
         loaded: list[int] = []
 
@@ -311,8 +311,8 @@ async def test_range_of_an_unwanted_child_is_not_deleted_under_its_snapshot(monk
         with deaf_for(late, SHARD):
             await split_at(leader, b"m", CHILD)
             _, led = await both_led(world)
-            await ReplicaChange(led.host, CHILD, timeout_seconds=20).remove(late.node)
-            again = asyncio.create_task(ReplicaChange(led.host, CHILD, timeout_seconds=20).add(late.node))
+            await ReplicaChange(led.multiraft, CHILD, timeout_seconds=20).remove(late.node)
+            again = asyncio.create_task(ReplicaChange(led.multiraft, CHILD, timeout_seconds=20).add(late.node))
             await asyncio.sleep(0.5)
         await again
         await world.until(lambda: same_state(*world.nodes.values()))
@@ -346,15 +346,15 @@ async def test_of_two_snapshots_that_overlap_and_come_at_once_the_second_is_refu
                 group, shard, ConfState((1_001,)), applied_index=9, applied_term=1, stamp=0, store=spare.states
             )
             offers.append(SnapshotOffer(group, 1_002, 1_001, 1, state.image(), shard.start, shard.end))
-            spare.host.lifecycle.admit(group, 1_001)
-        await world.until(lambda: {50, 51} <= spare.host.core.replicas.keys())
+            spare.multiraft.lifecycle.admit(group, 1_001)
+        await world.until(lambda: {50, 51} <= spare.multiraft.core.replicas.keys())
         first, second = (
-            asyncio.create_task(spare.host.on_snapshot("x", msgspec.msgpack.encode(offer), no_chunks()))
+            asyncio.create_task(spare.multiraft.on_snapshot("x", msgspec.msgpack.encode(offer), no_chunks()))
             for offer in offers
         )
         with pytest.raises(SnapshotRefused, match="overlaps"):
             await asyncio.wait_for(second, 1.0)
-        assert spare.host.snapshots.incoming.keys() == {50}
+        assert spare.multiraft.snapshots.incoming.keys() == {50}
         ended.set()
         with pytest.raises(ConnectionError):
             await first

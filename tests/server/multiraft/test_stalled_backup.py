@@ -23,7 +23,7 @@ async def test_a_stalled_reader_loses_its_piece_only_when_room_is_short(monkeypa
     monkeypatch.setattr("kvstore.server.multiraft.backup.pieces.GROWTH_BYTES_MIN", MIB)
     async with LocalCluster(1, flush_interval_ms=20, min_free_bytes=GIB) as cluster, cluster.client() as client:
         node = cluster.nodes["n1"]
-        store = node.host.environment.state_store
+        store = node.multiraft.environment.state_store
 
         async def polled_after(count):
             return polls > count + 1

@@ -1,4 +1,4 @@
-"""Activation, compaction and expiry on simulated hosts, in virtual time."""
+"""Activation, compaction and expiry on simulated nodes, in virtual time."""
 
 import asyncio
 from types import SimpleNamespace
@@ -85,7 +85,7 @@ async def test_a_hibernating_shard_expires_and_compacts_and_then_costs_nothing()
         await asyncio.sleep(8)
         assert (state.history.size, state.timers.elapsed, leader.replica.raw.asleep) == (0, (), True)
         assert not leader.environment.work.upkeep_wanted
-        assert not leader.host.core.upkeep._alarms
+        assert not leader.multiraft.core.upkeep._alarms
 
 
 @pytest.mark.parametrize("on_leader", [True, False])
@@ -98,7 +98,7 @@ async def test_a_full_disk_drops_history_and_still_expires(on_leader: bool) -> N
         full = leader if on_leader else world.others(leader)[0]
         full.environment.disk_full = True
         peers = SimpleNamespace(admin=lambda address, call: dispatcher.run(call))
-        reports = asyncio.create_task(Retention(full.host, peers, PolicyCache()).run())
+        reports = asyncio.create_task(Retention(full.multiraft, peers, PolicyCache()).run())
         await assert_expiry(world, deadline, b"k")
         assert full.replica.state.history.size
         await world.until(lambda: not full.replica.state.history.size, seconds=4)
@@ -222,7 +222,7 @@ async def test_steps_that_do_not_commit_hold_few_keys(monkeypatch: pytest.Monkey
         assert leader.replica.proposals.operations == 2 * EXPIRE_KEYS_MAX
         world.network.heal()
         await world.until(lambda: not any(node.replica.countdown.queue for node in world.nodes.values()))
-        assert not leader.host.core.upkeep._expiring
+        assert not leader.multiraft.core.upkeep._expiring
 
 
 @simulated
@@ -269,7 +269,7 @@ async def test_history_that_splits_share_counts_once() -> None:
             await leader.put(key, bytes(100 * KIB))
 
         def histories() -> list:
-            return [one.state.history for one in leader.host.core.replicas.values() if one.state.history]
+            return [one.state.history for one in leader.multiraft.core.replicas.values() if one.state.history]
 
         before = stored_bytes(histories())
         assert before == leader.replica.state.history.size > 300 * KIB

@@ -24,7 +24,7 @@ async def flushed(**options):
         assert isinstance(await leader.put(b"key", b"old"), Results)
         await asyncio.sleep(3)
         for node in world.nodes.values():
-            node.host.repairs.ask_leader = lambda replica: None
+            node.multiraft.repairs.ask_leader = lambda replica: None
         yield world, leader
 
 
@@ -101,7 +101,7 @@ async def test_a_witness_follows_changes_of_the_membership():
         await rewrite(leader)
         await world.until(lambda: witness.replica.witness)
         await replaced.crash()
-        change = ReplicaChange(leader.host, SHARD, timeout_seconds=20)
+        change = ReplicaChange(leader.multiraft, SHARD, timeout_seconds=20)
         await change.add_learner(spare.node)
         await change.promote(spare.node, other=replaced.node)
         await spare.crash()
@@ -118,7 +118,7 @@ async def test_a_witness_is_rebuilt_once_that_is_allowed():
         await rewrite(leader)
         await asyncio.sleep(20)
         assert leader.replica.witness
-        leader.host.repairs.ask_leader = leader.host.repairs.on_allowed
+        leader.multiraft.repairs.ask_leader = leader.multiraft.repairs.on_allowed
         await world.until(lambda: not leader.environment.disk_health.unrepaired())
         assert (await leader.get(b"key", max_staleness_ms=60_000)).results[0].value == b"new"
 

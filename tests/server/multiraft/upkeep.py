@@ -1,4 +1,4 @@
-"""Gives simulated hosts their settings and leaderships, flushes them, and checks when keys expire."""
+"""Gives simulated nodes their settings and leaderships, flushes them, and checks when keys expire."""
 
 import asyncio
 
@@ -10,7 +10,7 @@ from tests.server.replica.world import SimNode, World
 
 
 def learn(node: SimNode, version: int = 1, **tenant: int) -> Retention:
-    retention = Retention(node.host, None, cache := PolicyCache())
+    retention = Retention(node.multiraft, None, cache := PolicyCache())
     cache.learn(Policy(version, tenants={1: Tenant(**tenant)}))
     return retention
 
@@ -29,10 +29,10 @@ async def assert_expiry(world: World, deadline: float, *keys: bytes, late: float
 async def make_leader(world: World, node: SimNode) -> None:
     leader = await world.leader()
     leader.replica.raw.transfer_leader(node.replica.replica_id)
-    leader.host.mark(leader.replica)
+    leader.multiraft.mark(leader.replica)
     await world.until(lambda: bool(node.replica.leads))
 
 
 async def flush(world: World, node: SimNode) -> None:
-    assert node.host.flusher.begin()
-    await world.until(lambda: not node.host.flusher.in_flight)
+    assert node.multiraft.flusher.begin()
+    await world.until(lambda: not node.multiraft.flusher.in_flight)

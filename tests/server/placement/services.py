@@ -1,4 +1,4 @@
-"""Stands in for gossip beside the placement services of simulated hosts."""
+"""Stands in for gossip beside the placement services of simulated nodes."""
 
 from kvstore.base.ids import META_SHARD
 from kvstore.server.gossip.events import MemberView
@@ -36,8 +36,8 @@ class FakeGossip:
 
 async def leader_of(world: World) -> SimNode:
     def found() -> list[SimNode]:
-        nodes = [node for node in world.nodes.values() if node.running and META_SHARD in node.host.core.replicas]
-        return [node for node in nodes if node.host.core.replicas[META_SHARD].leads is not None]
+        nodes = [node for node in world.nodes.values() if node.running and META_SHARD in node.multiraft.core.replicas]
+        return [node for node in nodes if node.multiraft.core.replicas[META_SHARD].leads is not None]
 
     await world.until(lambda: bool(found()))
     return found()[0]

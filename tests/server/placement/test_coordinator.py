@@ -25,7 +25,7 @@ from kvstore.server.gossip.member import MemberState
 from kvstore.server.meta import members as member_records
 from kvstore.server.meta.member_status import Gossip
 from kvstore.server.meta.members import Member, MemberRecord, Records
-from kvstore.server.multiraft.driver import HostDriver
+from kvstore.server.multiraft.driver import MultiRaft
 from kvstore.server.multiraft.peer_set import PeerSet
 from kvstore.server.placement import coordinator as coordination
 from kvstore.server.placement.coordinator import Coordinator
@@ -131,7 +131,7 @@ class World:
         )
         gossip: Gossip = self.gossip
         self.coordinator = Coordinator(
-            cast(HostDriver, host),
+            cast(MultiRaft, host),
             cast(Environment, environment),
             self.actions,
             gossip=gossip,

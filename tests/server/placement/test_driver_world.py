@@ -46,15 +46,15 @@ class Cluster:
 
     def led(self, shard: int) -> tuple[SimNode, Replica]:
         for node in self.world.nodes.values():
-            if node.running and node.host.leads(shard):
-                return node, node.host.core.replicas[shard]
+            if node.running and node.multiraft.leads(shard):
+                return node, node.multiraft.core.replicas[shard]
         raise Unavailable("no leader")
 
     # -- actions
 
     def _change(self, shard: int, conf: int) -> tuple[ReplicaChange, Replica]:
         node, replica = self.led(shard)
-        return ReplicaChange(node.host, shard, timeout_seconds=5, conf=conf), replica
+        return ReplicaChange(node.multiraft, shard, timeout_seconds=5, conf=conf), replica
 
     async def add_learner(self, shard: int, node: str, conf: int) -> ShardReport | None:
         change, replica = self._change(shard, conf)
@@ -81,7 +81,7 @@ class Cluster:
             raise NotFound("no replica there")
         if place.replica_id != replica.replica_id:
             replica.raw.transfer_leader(place.replica_id)
-            at.host.mark(replica)
+            at.multiraft.mark(replica)
         return None
 
     async def remember(self, writes: Sequence[Put]) -> None:
@@ -138,7 +138,7 @@ class Cluster:
             return
         reporter = self.reporters.get(node.name)
         if reporter is None:
-            reporter = Reporter(node.node, node.host.core.replicas, lambda: (90 << 30, 100 << 30))
+            reporter = Reporter(node.node, node.multiraft.core.replicas, lambda: (90 << 30, 100 << 30))
             self.reporters[node.name] = reporter
         if self.driver.hear(reporter.collect(now)):
             reporter.forget()
@@ -300,11 +300,11 @@ async def test_a_replica_that_was_stopped_alone_is_rebuilt(spare: int) -> None:
     async with World(nodes=3, spare=spare, more=1) as world, running(world) as cluster:
         leader = await world.leader()
         await world.until(lambda: len(cluster.voters(SHARD)) == 3)
-        node = next(one for one in world.nodes.values() if one is not leader and SHARD in one.host.core.replicas)
+        node = next(one for one in world.nodes.values() if one is not leader and SHARD in one.multiraft.core.replicas)
         node.replica.fail("a test")
 
         def whole() -> bool:
-            replicas = [world.nodes[name].host.core.replicas.get(SHARD) for name in cluster.voters(SHARD)]
+            replicas = [world.nodes[name].multiraft.core.replicas.get(SHARD) for name in cluster.voters(SHARD)]
             return len(replicas) == 3 and all(one is not None and not one.failed for one in replicas)
 
         assert not whole()

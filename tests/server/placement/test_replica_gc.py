@@ -132,8 +132,8 @@ async def test_one_whose_peers_are_gone_is_named_soon() -> None:
         away = world.others(leader)[0]
         world.isolate(away)
         await world.until(lambda: not away.replica.raw.hears_leader)
-        watch = ReplicaCollector(away.host.core.replicas)
-        away.host.on_removed(leader.node, SHARD, leader.replica.replica_id)
+        watch = ReplicaCollector(away.multiraft.core.replicas)
+        away.multiraft.on_removed(leader.node, SHARD, leader.replica.replica_id)
         assert not away.replica.removed
         named = {now: [one.shard for one in watch.look(float(now))] for now in range(0, 20, 5)}
         assert named == {0: [], 5: [], 10: [], 15: [SHARD]}
@@ -175,7 +175,7 @@ async def _asks_and_goes(monkeypatch: pytest.MonkeyPatch, *, stopped: bool) -> N
 
         for node in world.nodes.values():
             placement_services[node.name] = PlacementService(
-                node.host, node.environment, Leaders("abc"), gossip=FakeGossip(world),
+                node.multiraft, node.environment, Leaders("abc"), gossip=FakeGossip(world),
                 space=lambda: (50 << 30, 100 << 30), send=Way().send,
             )  # fmt: skip
         await placement_services[driver_node.name].round(None)
@@ -184,21 +184,21 @@ async def _asks_and_goes(monkeypatch: pytest.MonkeyPatch, *, stopped: bool) -> N
             for placement_service in placement_services.values()
         ]
         if stopped:
-            away.host.core.replicas[SHARD].fail("for a reason that no leader can mend")
-            away.host.core.replicas[META_SHARD].fail("the same")
+            away.multiraft.core.replicas[SHARD].fail("for a reason that no leader can mend")
+            away.multiraft.core.replicas[META_SHARD].fail("the same")
         else:
             world.isolate(away)
         others = world.others(away)
         leader = await world.leader(among=others)
-        await ReplicaChange(leader.host, SHARD, timeout_seconds=20).remove(away.node)
+        await ReplicaChange(leader.multiraft, SHARD, timeout_seconds=20).remove(away.node)
         await world.until(lambda: _knows(placement_services[driver_node.name], away))
-        assert not away.host.core.replicas[SHARD].removed
-        await world.until(lambda: SHARD not in away.host.core.replicas, seconds=60.0)
-        assert away.host.core.tombstones[SHARD]
-        kept = away.host.core.replicas[META_SHARD]  # cut off for just as long, but not removed
+        assert not away.multiraft.core.replicas[SHARD].removed
+        await world.until(lambda: SHARD not in away.multiraft.core.replicas, seconds=60.0)
+        assert away.multiraft.core.tombstones[SHARD]
+        kept = away.multiraft.core.replicas[META_SHARD]  # cut off for just as long, but not removed
         assert kept.failed or not kept.raw.hears_leader
         await asyncio.sleep(20.0)
-        assert away.host.core.replicas[META_SHARD] is kept
+        assert away.multiraft.core.replicas[META_SHARD] is kept
         assert not kept.removed
         for task in tasks:
             task.cancel()

@@ -15,7 +15,7 @@ from tests.server.replica.world import SHARD, SimNode, World, simulated
 
 
 def reporter(node: SimNode) -> Reporter:
-    return Reporter(node.node, node.host.core.replicas, lambda: (40, 100))
+    return Reporter(node.node, node.multiraft.core.replicas, lambda: (40, 100))
 
 
 @simulated
@@ -55,7 +55,7 @@ async def test_a_leadership_that_is_gone_is_reported() -> None:
         reported.collect(1.0)
         term = leader.replica.raw.term
         leader.replica.transfer_away()
-        leader.host.mark(leader.replica)
+        leader.multiraft.mark(leader.replica)
         await world.until(lambda: not leader.replica.is_leader)
         assert reported.collect(2.0).given_up == ((SHARD, term),)
         assert report_shard(leader.replica) is None
@@ -145,7 +145,7 @@ async def test_the_load_shown_to_users_is_the_current_one() -> None:
         reported.collect(9.0)
         assert reported.load(SHARD) == (0, 1)
         leader.replica.transfer_away()
-        leader.host.mark(leader.replica)
+        leader.multiraft.mark(leader.replica)
         await world.until(lambda: not leader.replica.is_leader)
         assert (reported.load(SHARD), reported.loads()) == ((0, 0), [])
 
@@ -157,7 +157,7 @@ async def test_a_swap_is_one_joint_change() -> None:
         leader = await world.leader()
         spare = world.nodes["d"]
         gone = world.others(leader)[0]
-        change = ReplicaChange(leader.host, SHARD, timeout_seconds=10)
+        change = ReplicaChange(leader.multiraft, SHARD, timeout_seconds=10)
         await change.add_learner(spare.node)
         await change.add_learner(spare.node)  # idempotent
         sizes: set[tuple[int, int]] = set()
@@ -192,7 +192,9 @@ async def test_of_two_swaps_that_wait_for_one_learner_the_second_is_refused() ->
         one, other, _ = world.others(leader)
         swaps = [
             asyncio.ensure_future(
-                ReplicaChange(leader.host, SHARD, timeout_seconds=20, conf=conf).promote(spare.node, other=gone.node)
+                ReplicaChange(leader.multiraft, SHARD, timeout_seconds=20, conf=conf).promote(
+                    spare.node, other=gone.node
+                )
             )
             for gone in (one, other)
         ]
@@ -210,10 +212,10 @@ async def test_a_swap_that_waits_for_its_learner_is_over_when_another_voter_is_r
     async with World(nodes=3, spare=1) as world:
         leader, spare, conf = await _with_a_learner_that_is_down(world)
         one, other, _ = world.others(leader)
-        change = ReplicaChange(leader.host, SHARD, timeout_seconds=20, conf=conf)
+        change = ReplicaChange(leader.multiraft, SHARD, timeout_seconds=20, conf=conf)
         swap = asyncio.ensure_future(change.promote(spare.node, other=other.node))
         await asyncio.sleep(0.1)
-        await ReplicaChange(leader.host, SHARD, timeout_seconds=20).remove(one.node)
+        await ReplicaChange(leader.multiraft, SHARD, timeout_seconds=20).remove(one.node)
         with pytest.raises(Conflict):
             await asyncio.wait_for(swap, 1.0)  # the learner is still down
 
@@ -222,9 +224,9 @@ async def test_a_swap_that_waits_for_its_learner_is_over_when_another_voter_is_r
 async def test_an_addition_ends_when_its_learner_is_taken_away() -> None:
     async with World(nodes=3, spare=1) as world:
         leader, spare, _ = await _with_a_learner_that_is_down(world)
-        addition = asyncio.ensure_future(ReplicaChange(leader.host, SHARD, timeout_seconds=20).add(spare.node))
+        addition = asyncio.ensure_future(ReplicaChange(leader.multiraft, SHARD, timeout_seconds=20).add(spare.node))
         await asyncio.sleep(0.1)
-        await ReplicaChange(leader.host, SHARD, timeout_seconds=20).remove(spare.node)
+        await ReplicaChange(leader.multiraft, SHARD, timeout_seconds=20).remove(spare.node)
         with pytest.raises(Conflict):
             await asyncio.wait_for(addition, 1.0)
 
@@ -232,7 +234,7 @@ async def test_an_addition_ends_when_its_learner_is_taken_away() -> None:
 async def _with_a_learner_that_is_down(world: World) -> tuple[SimNode, SimNode, int]:
     """Return (leader, learner, `conf`). The learner must catch up before it can be promoted."""
     leader, spare = await world.leader(), world.nodes["d"]
-    await ReplicaChange(leader.host, SHARD, timeout_seconds=10).add_learner(spare.node)
+    await ReplicaChange(leader.multiraft, SHARD, timeout_seconds=10).add_learner(spare.node)
     await world.leave_behind(spare, leader)
     assert leader.replica.state is not None
     return leader, spare, leader.replica.state.descriptor.conf

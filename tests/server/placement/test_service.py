@@ -37,7 +37,7 @@ class Post:
 
 def service_of(world: World, node: SimNode, post: Post, **fields: Any) -> PlacementService:
     return PlacementService(
-        node.host,
+        node.multiraft,
         node.environment,
         Leaders("abc"),
         gossip=fields.get("gossip") or FakeGossip(world),
@@ -59,10 +59,10 @@ async def test_it_is_open_where_the_meta_group_is_led_and_closes_with_the_term()
             _ = placement_service.driver
         await placement_service.round(None)
         driver = placement_service.driver
-        replica = leader.host.core.replicas[META_SHARD]
+        replica = leader.multiraft.core.replicas[META_SHARD]
         assert driver.controller._next_id == replica.raw.term * IDS_PER_TERM + 1
         replica.transfer_away()
-        leader.host.mark(replica)
+        leader.multiraft.mark(replica)
         await world.until(lambda: not replica.is_leader)
         with pytest.raises(NotLeader):
             placement_service.on_report(NodeReport(leader.node, True, 1, 1, ()))

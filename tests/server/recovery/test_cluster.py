@@ -73,7 +73,7 @@ def _holds_everything(cluster: LocalCluster, name: str) -> Callable[[], Awaitabl
 
 def _leads_something(cluster: LocalCluster, names: tuple[str, ...]) -> Callable[[], Awaitable[bool]]:
     async def leads() -> bool:
-        return any(cluster.nodes[name].host.leads(2) for name in names)
+        return any(cluster.nodes[name].multiraft.leads(2) for name in names)
 
     return leads
 

@@ -32,11 +32,11 @@ async def stop_all(cluster):
     """n1 has applied and flushed everything."""
     wanted = {}
     for node in cluster.nodes.values():
-        for group, replica in node.host.core.replicas.items():
+        for group, replica in node.multiraft.core.replicas.items():
             wanted[group] = max(wanted.get(group, 0), replica.raw.commit)
 
     async def flushed():
-        images = cluster.nodes["n1"].host.environment.state_store.shards()
+        images = cluster.nodes["n1"].multiraft.environment.state_store.shards()
         return all(group in images and images[group].applied_index >= index for group, index in wanted.items())
 
     await cluster.until(flushed)
@@ -125,7 +125,7 @@ async def test_the_meta_group_catches_up_and_the_report_stays_until_it_is_remove
 
     async def set_credentials(corrections=UNCORRECTED, **hashes):
         credentials = {name: Credential(name, token_hash=value) for name, value in hashes.items()}
-        leader = next(node for node in cluster.nodes.values() if node.host.leads(1))
+        leader = next(node for node in cluster.nodes.values() if node.multiraft.leads(1))
         changes = {"credentials": credentials, "corrections": corrections}
         policy = await leader.admin.policy.change(lambda old: msgspec.structs.replace(old, **changes))
         await cluster.nodes["n1"].admin.policy.catch_up(policy.version)
@@ -149,7 +149,7 @@ async def test_the_meta_group_catches_up_and_the_report_stays_until_it_is_remove
         async with cluster.client(keyspace=f"recovered-{number}") as client:
             assert await client.get(b"order") == b"17"
         node = cluster.nodes["n1"]
-        policy = read_policy(node.host.core.replicas[1].state)
+        policy = read_policy(node.multiraft.core.replicas[1].state)
         assert policy.version > version
         assert policy.corrections == corrections
         assert policy.credentials.keys() == {"kept", "rotated"}

@@ -56,10 +56,10 @@ async def test_locked_parts_are_committed_on_any_proof_and_aborted_without_one(t
             for name in names:
                 await started[0].write(1, steps[name], timeout_ms=30_000)
         for shard in (2, 3):
-            last = max(node.host.core.replicas[shard].state.applied_index for node in cluster.nodes.values())
+            last = max(node.multiraft.core.replicas[shard].state.applied_index for node in cluster.nodes.values())
 
             async def stored(shard=shard, last=last):
-                return cluster.nodes["n1"].host.core.replicas[shard].state.applied_index >= last
+                return cluster.nodes["n1"].multiraft.core.replicas[shard].state.applied_index >= last
 
             await cluster.until(stored)
         await cluster.kill("n2")

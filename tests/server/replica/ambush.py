@@ -21,7 +21,7 @@ ENTRIES_BYTES_MAX = 1 << 20
 
 def _awaits_split(node: SimNode) -> bool:
     """Whether a log on this node holds an unapplied split."""
-    return any(_holds_split(replica) for replica in node.host.core.replicas.values())
+    return any(_holds_split(replica) for replica in node.multiraft.core.replicas.values())
 
 
 def _holds_split(replica: Replica) -> bool:
@@ -37,19 +37,20 @@ def _has_unflushed_child(node: SimNode) -> bool:
     flushed = node.states.shards()
     return any(
         replica.state is not None and replica.log.identity.parent and replica.group not in flushed
-        for replica in node.host.core.replicas.values()
+        for replica in node.multiraft.core.replicas.values()
     )
 
 
 def _has_unflushed_whole(node: SimNode) -> bool:
-    return bool(node.host.lifecycle.merge_apply.to_drop())
+    return bool(node.multiraft.lifecycle.merge_apply.to_drop())
 
 
 def _destroys(node: SimNode) -> bool:
     """Whether a replica's tombstone is durable while its data still exists."""
-    host = node.host
+    multiraft = node.multiraft
     return any(
-        group in host.core.tombstones and group not in host.snapshots.incoming for group in node.states.incomplete()
+        group in multiraft.core.tombstones and group not in multiraft.snapshots.incoming
+        for group in node.states.incomplete()
     )
 
 
@@ -58,7 +59,7 @@ def _outruns_log(node: SimNode) -> bool:
     flushed = node.states.shards()
     return any(
         replica.group in flushed and replica.raw.durable_index < flushed[replica.group].applied_index
-        for replica in node.host.core.replicas.values()
+        for replica in node.multiraft.core.replicas.values()
         if replica.state is not None
     )
 
@@ -66,11 +67,11 @@ def _outruns_log(node: SimNode) -> bool:
 STEPS: Mapping[str, Callable[[SimNode], bool]] = {
     "split in the log": _awaits_split,
     "split applied": _has_unflushed_child,
-    "split being flushed": lambda node: node.host.flusher.in_flight and _has_unflushed_child(node),
-    "frozen for a merge": lambda node: bool(node.host.core.frozen),
+    "split being flushed": lambda node: node.multiraft.flusher.in_flight and _has_unflushed_child(node),
+    "frozen for a merge": lambda node: bool(node.multiraft.core.frozen),
     "taken in": _has_unflushed_whole,
-    "merge being flushed": lambda node: node.host.flusher.in_flight and _has_unflushed_whole(node),
-    "snapshot being installed": lambda node: bool(node.host.snapshots.incoming),
+    "merge being flushed": lambda node: node.multiraft.flusher.in_flight and _has_unflushed_whole(node),
+    "snapshot being installed": lambda node: bool(node.multiraft.snapshots.incoming),
     "snapshot before its log": _outruns_log,
     "being destroyed": _destroys,
 }

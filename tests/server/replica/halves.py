@@ -47,7 +47,7 @@ def prepare(world: World, *, target: int = SHARD, source: int = CHILD) -> Prepar
     for shard in (target, source):
         leader = leader_of(world, shard)
         assert leader is not None
-        state = leader.host.core.replicas[shard].state
+        state = leader.multiraft.core.replicas[shard].state
         assert state is not None
         descriptors.append(state.descriptor)
     left, right = descriptors
@@ -59,7 +59,9 @@ async def freeze(world: World, mergers: Mergers, *, target: int = SHARD, source:
     mergers.delayed = {"take_in", "bar_merge"}
     node = leader_of(world, source)
     assert node is not None
-    await shard_merge.step(node.host, node.host.core.replicas[source], prepare(world, target=target, source=source))
+    await shard_merge.step(
+        node.multiraft, node.multiraft.core.replicas[source], prepare(world, target=target, source=source)
+    )
     return node
 
 

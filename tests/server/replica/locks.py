@@ -14,7 +14,7 @@ from tests.server.replica.world import SHARD, SimNode
 def send(node: SimNode, *operations: Mutation) -> asyncio.Future:
     future = asyncio.get_running_loop().create_future()
     frame = Mutate(1, SHARD, 1, 10_000, b"", 0, 0, msgspec.Raw(encode(operations)))
-    stage_write(node.host, node.replica, frame, list(operations), future.set_result)
+    stage_write(node.multiraft, node.replica, frame, list(operations), future.set_result)
     return future
 
 

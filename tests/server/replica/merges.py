@@ -18,16 +18,16 @@ class MergingNode:
     def __init__(self, mergers: Mergers, node: SimNode) -> None:
         self.mergers = mergers
         self.node = node
-        self.host = node.host
-        self.admin = node.events.merges = MergeAdmin(node.host, self)
+        self.multiraft = node.multiraft
+        self.admin = node.events.merges = MergeAdmin(node.multiraft, self)
         self.dispatcher = Dispatcher(self.admin.handlers)
 
     def serves(self, node: SimNode) -> bool:
         """Whether the node still runs the process for which this object was created."""
-        return self.host is node.host
+        return self.multiraft is node.multiraft
 
     def led(self, shard: int) -> Replica:
-        return self.node.host.led(shard)
+        return self.node.multiraft.led(shard)
 
     async def at_leader(self, shard, call):
         mergers, operation = self.mergers, call.operation.name
@@ -36,7 +36,7 @@ class MergingNode:
         for node in mergers.world.nodes.values():
             if (
                 node.running
-                and node.host.leads(shard)
+                and node.multiraft.leads(shard)
                 and node.name not in mergers.paused
                 and mergers.reaches(self.node, node, operation)
             ):
@@ -94,5 +94,5 @@ class Mergers:
 
     def _version(self, shard: int) -> int:
         node = leader_of(self.world, shard)
-        state = None if node is None else node.host.core.replicas[shard].state
+        state = None if node is None else node.multiraft.core.replicas[shard].state
         return 0 if state is None else state.descriptor.version

@@ -22,7 +22,7 @@ CHILD = 100
 
 
 def replica_of(node: SimNode, shard: int) -> Replica | None:
-    return node.host.core.replicas.get(shard) if node.running else None
+    return node.multiraft.core.replicas.get(shard) if node.running else None
 
 
 def leader_of(world: World, shard: int) -> SimNode | None:
@@ -37,14 +37,14 @@ def split_at(
 ) -> asyncio.Future[Answer]:
     """Propose a split on this node's replica. `key` is a user key."""
     future: asyncio.Future[Answer] = asyncio.get_running_loop().create_future()
-    replica = node.host.core.replicas[shard]
+    replica = node.multiraft.core.replicas[shard]
     assert replica.state is not None
     descriptor = replica.state.descriptor
     command = Split(descriptor.version, descriptor.conf, PREFIX + key, child, left_bytes)
     request: AdminRequest | None = replica.stage_admin(command, timeout_ms=10_000, reply=future.set_result)
     if request is not None:
-        node.host.track(request)
-        node.host.mark(replica)
+        node.multiraft.track(request)
+        node.multiraft.mark(replica)
     return future
 
 
@@ -79,7 +79,7 @@ def check_ranges(world: World, *, damaged: SimNode | None = None) -> None:
         if not node.running:
             continue
         live = []
-        for replica in node.host.core.replicas.values():
+        for replica in node.multiraft.core.replicas.values():
             assert not replica.failed or node is damaged, (node.name, replica.group, replica.failed)
             if replica.state is not None and replica.state.descriptor.keyspace == 1:
                 live.append((replica.state.descriptor.start, replica.state.descriptor.end, replica.group))
@@ -92,7 +92,7 @@ def shards_of(node: SimNode) -> list[tuple[int, bytes, bytes]]:
     """(group, start, end) of the live replicas of keyspace 1, in key order."""
     found = [
         (replica.group, replica.state.descriptor.start, replica.state.descriptor.end)
-        for replica in node.host.core.replicas.values()
+        for replica in node.multiraft.core.replicas.values()
         if replica.state is not None and replica.state.descriptor.keyspace == 1
     ]
     return sorted(found, key=lambda one: one[1])
@@ -111,7 +111,7 @@ def covers_all(node: SimNode) -> bool:
 @contextmanager
 def deaf_for(node: SimNode, group: int) -> Iterator[None]:
     """Drop this group's messages to the node, so that its replica falls behind. Other groups are unaffected."""
-    core = node.host.core
+    core = node.multiraft.core
     heard = core.on_messages
 
     def on_messages(node: str, messages: Iterable[GroupMessage]) -> None:

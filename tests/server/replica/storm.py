@@ -1,4 +1,4 @@
-"""Random splits, moves and crashes of simulated hosts, beside clients that check their writes."""
+"""Random splits, moves and crashes of simulated nodes, beside clients that check their writes."""
 
 import asyncio
 import contextlib
@@ -43,7 +43,7 @@ class Storm:
             (node, replica)
             for node in self.world.nodes.values()
             if node.running
-            for replica in node.host.core.replicas.values()
+            for replica in node.multiraft.core.replicas.values()
             if (descriptor := replica.leads) is not None and descriptor.covers(PREFIX + key)
         ]
         return self.world.rng.choice(found) if found else None
@@ -125,7 +125,7 @@ class Storm:
             (node, replica)
             for node in self.world.nodes.values()
             if node.running
-            for group, replica in sorted(node.host.core.replicas.items())
+            for group, replica in sorted(node.multiraft.core.replicas.items())
             if group != 1 and replica.leads is not None
         ]
 
@@ -146,7 +146,7 @@ class Storm:
         elif action == "isolate" and not down:
             self.world.isolate(rng.choice(nodes))
         elif action == "flush":
-            rng.choice([node for node in nodes if node.running]).host.flusher.begin()
+            rng.choice([node for node in nodes if node.running]).multiraft.flusher.begin()
         elif led := self.led():
             await self.change(*rng.choice(led), action, rng.choice(nodes))
 
@@ -160,7 +160,7 @@ class Storm:
         rng = self.world.rng
         if action == "transfer":
             replica.transfer_away()
-            node.host.mark(replica)
+            node.multiraft.mark(replica)
         elif action == "change":
             strike = self.ambush.strike(self.world.nodes.values()) if rng.random() < 0.5 else asyncio.sleep(0)
             await asyncio.gather(self.change_replicas(node, replica, other), strike)
@@ -171,7 +171,7 @@ class Storm:
                 await self.ambush.strike(self.world.nodes.values())
 
     async def change_replicas(self, node: SimNode, replica: Replica, other: SimNode) -> None:
-        change = ReplicaChange(node.host, replica.group, timeout_seconds=1)
+        change = ReplicaChange(node.multiraft, replica.group, timeout_seconds=1)
         assert replica.state is not None
         with contextlib.suppress(KVError, TimeoutError):
             if replica.state.descriptor.replica_on(other.node) is None:
@@ -198,7 +198,7 @@ class Storm:
         """Return each group's live replica with the highest applied index."""
         found: dict[int, Replica] = {}
         for node in self.world.nodes.values():
-            for group, replica in node.host.core.replicas.items():
+            for group, replica in node.multiraft.core.replicas.items():
                 if group == 1 or replica.state is None:
                     continue
                 known = found.get(group)
@@ -217,7 +217,7 @@ class Storm:
                 return False
             bound = state.descriptor.end
             leader = leader_of(self.world, replica.group)
-            if leader is None or leader.host.core.replicas[replica.group].raw.applied != state.applied_index:
+            if leader is None or leader.multiraft.core.replicas[replica.group].raw.applied != state.applied_index:
                 return False  # after a full restart, the commit index is unknown until there is a leader
             for place in state.descriptor.replicas:
                 node = next(one for one in self.world.nodes.values() if one.node == place.node)

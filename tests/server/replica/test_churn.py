@@ -57,7 +57,7 @@ class Churn:
 
     async def change(self, leader: SimNode, action: str, node: SimNode) -> None:
         """Make a change as the placement driver would. It may fail, but must leave the shard usable."""
-        change = ReplicaChange(leader.host, SHARD, timeout_seconds=3)
+        change = ReplicaChange(leader.multiraft, SHARD, timeout_seconds=3)
         with contextlib.suppress(KVError, TimeoutError):
             if action == "add":
                 await change.add(node.node)
@@ -65,12 +65,12 @@ class Churn:
                 await change.remove(node.node)
             elif action == "transfer":
                 leader.replica.transfer_away()
-                leader.host.mark(leader.replica)
+                leader.multiraft.mark(leader.replica)
 
     def check_sound(self) -> None:
         for node in self.world.nodes.values():
             assert not node.fatal, (node.name, node.fatal)
-            for replica in node.host.core.replicas.values():
+            for replica in node.multiraft.core.replicas.values():
                 assert not replica.failed or not node.running, (node.name, replica.failed)
 
 
@@ -114,7 +114,7 @@ def _all_agree(world: World, leader: SimNode) -> bool:
     for node in world.nodes.values():
         if node.node not in members:
             continue
-        replica = node.host.core.replicas.get(SHARD)
+        replica = node.multiraft.core.replicas.get(SHARD)
         if replica is None or replica.state is None or replica.state.applied_index != state.applied_index:
             return False
         if replicated(replica.state.image()).meta != replicated(state.image()).meta:

@@ -90,7 +90,7 @@ async def test_a_leader_whose_clock_is_an_hour_fast_since_its_start_forgets_no_a
         await fast.boot()
         await world.until(lambda: fast.replica.raw.status().commit == leader.replica.raw.status().commit)
         leader.replica.raw.transfer_leader(fast.replica.replica_id)
-        leader.host.mark(leader.replica)
+        leader.multiraft.mark(leader.replica)
         await world.until(lambda: world.leaders() == [fast])
         assert isinstance(await fast.put(b"another", b"v"), Results)  # timestamped by the fast node
         again = await fast.mutate(Put(1, b"k", b"v"), session=b"s" * 16)
@@ -116,7 +116,7 @@ async def test_a_first_write_is_accepted_by_the_next_leader(
         await asyncio.sleep(30)
         issued_at = old.router.stamp_ms()
         old.replica.raw.transfer_leader(new.replica.replica_id)
-        old.host.mark(old.replica)
+        old.multiraft.mark(old.replica)
         await world.until(lambda: world.leaders() == [new])
         put = Put(1, b"k", b"w")
         answer = await mutate_shard(new, put, shard=SHARD, version=1, session=b"s" * 16, issued_at=issued_at)

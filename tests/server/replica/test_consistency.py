@@ -15,7 +15,7 @@ from kvstore.server.admin.consistency.operations import ConsistencyAdmin
 from kvstore.server.admin.peers import calls
 from kvstore.server.admin.peers.peer_api import PeerClient
 from kvstore.server.admin.peers.rpc import Dispatcher
-from kvstore.server.multiraft.hashes import EXPIRY_SECONDS, JOBS_MAX, HostHashes
+from kvstore.server.multiraft.hashes import EXPIRY_SECONDS, JOBS_MAX, HashJobs
 from kvstore.server.placement.execution.replica_change import ReplicaChange
 from kvstore.server.replica.state_hash import SCHEME, STEP_KEYS, StateHash
 from kvstore.storage.keys import DATA
@@ -31,7 +31,8 @@ class Checked:
         self.world, self.leader = world, leader
         self.nodes = [leader, *world.others(leader)]
         self.services = {
-            node.address: ConsistencyAdmin(node.host, cast(PeerClient, self), self.at_leader) for node in self.nodes
+            node.address: ConsistencyAdmin(node.multiraft, cast(PeerClient, self), self.at_leader)
+            for node in self.nodes
         }
 
     async def admin(self, address, call):
@@ -59,7 +60,7 @@ async def checked(interval: int = 0, **options: Any) -> AsyncIterator[Checked]:
     async with World(consistency_check_seconds=interval, flush_interval_ms=500, **options) as world:
         leader = await world.leader()
         for spare in list(world.nodes.values())[len(world.founders) :]:
-            await ReplicaChange(leader.host, SHARD, timeout_seconds=30).add(spare.node)
+            await ReplicaChange(leader.multiraft, SHARD, timeout_seconds=30).add(spare.node)
         await leader.mutate(*(Put(0, b"%d" % number, b"v") for number in range(STEP_KEYS)), Put(0, b"last", b"good"))
         await asyncio.sleep(3)
         cluster = Checked(world, leader)
@@ -196,7 +197,7 @@ async def test_hibernating_shards_are_checked_without_raft_traffic() -> None:
 async def test_jobs_are_bounded_and_expire_and_ignore_stale_results() -> None:
     async with checked(more=JOBS_MAX) as cluster:
         node = cluster.leader
-        hashes = HostHashes(node.host)
+        hashes = HashJobs(node.multiraft)
         for shard in range(FIRST_MORE, FIRST_MORE + JOBS_MAX):
             hashes.start(shard, "new", None)
         with pytest.raises(Overloaded):

@@ -33,7 +33,7 @@ async def value_of(world):
 async def elect_another(world):
     leader = await world.leader()
     assert leader.replica.transfer_away()
-    leader.host.mark(leader.replica)
+    leader.multiraft.mark(leader.replica)
     await asyncio.sleep(1)
 
 
@@ -132,10 +132,10 @@ async def test_its_node_creates_no_replica_on_the_others():
         for group, sender in ((50, newest), (51, sound)):
             for _ in range(10):
                 request = Message(MessageType.PRE_VOTE, to_id=1, from_id=2, term=3, index=1, log_term=1)
-                other.host.core.on_messages(sender.node, [GroupMessage(group, request)])
-                other.host.schedule_iteration()
+                other.multiraft.core.on_messages(sender.node, [GroupMessage(group, request)])
+                other.multiraft.schedule_iteration()
                 await asyncio.sleep(0.2)
-        assert {50, 51} & other.host.core.replicas.keys() == {51}
+        assert {50, 51} & other.multiraft.core.replicas.keys() == {51}
 
 
 @simulated
@@ -144,17 +144,17 @@ async def test_it_still_counts_as_diverged_after_it_has_stopped():
         await world.until(lambda: newest.replica.diverged)
         newest.replica.stop_for_rebuild("a test")
         await asyncio.sleep(10)
-        assert newest.replica.state is not None and SHARD in newest.host.core.diverged()
+        assert newest.replica.state is not None and SHARD in newest.multiraft.core.diverged()
 
 
 @simulated
 async def test_nothing_drops_the_data_of_a_diverged_replica():
     async with two_histories() as (world, newest):
         await world.until(lambda: newest.replica.diverged)
-        replica, lifecycle = newest.replica, newest.host.lifecycle
+        replica, lifecycle = newest.replica, newest.multiraft.lifecycle
         assert not lifecycle.purge(SHARD)
         lifecycle.admit(SHARD, replica.replica_id + 10)
-        newest.host.on_removed("the placement driver", SHARD, replica.replica_id)
+        newest.multiraft.on_removed("the placement driver", SHARD, replica.replica_id)
         leader = await world.leader()
         await write(world, b"later", 50)
         leader.environment.log_store.submit(

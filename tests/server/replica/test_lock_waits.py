@@ -92,7 +92,7 @@ async def test_a_new_leader_has_the_locks_and_resolves_them_on_a_full_disk() -> 
         put = old.put(b"k", b"")
         await asyncio.sleep(0.1)
         old.replica.transfer_away()
-        old.host.mark(old.replica)
+        old.multiraft.mark(old.replica)
         leader = await world.leader(among=world.others(old))
         assert put.result().results == [LOCKED]
         assert SHARD in leader.environment.work.unresolved
@@ -119,7 +119,7 @@ async def test_a_raft_snapshot_carries_locks_pending_writes_and_aborts(monkeypat
         assert SHARD in late.environment.work.unresolved
         await asyncio.sleep(1)
         leader.replica.transfer_away(but=[other.replica.replica_id])
-        leader.host.mark(leader.replica)
+        leader.multiraft.mark(leader.replica)
         await world.leader(among=[late])
         assert (await lock(late, 6, Get(0, b"other"))).results[0].code == Code.UNAVAILABLE
         assert (await late.put(b"k", b"")).results == [LOCKED]
@@ -146,7 +146,7 @@ async def test_outcomes_dated_ahead_cannot_raise_the_floor_above_fresh_writes(mo
 async def test_large_waiting_writes_take_from_the_pool() -> None:
     async with World() as world:
         leader = await world.leader()
-        pool = leader.host.environment.memory.requests
+        pool = leader.multiraft.environment.memory.requests
         pool.total = 1_000_000
         await lock(leader, 5)
         large = [send(leader, Put(0, b"k", bytes(100_000))) for _ in range(8)]

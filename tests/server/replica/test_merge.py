@@ -78,8 +78,8 @@ async def test_split_again_and_merged_again() -> None:
 async def test_the_targets_leader_may_be_another_node() -> None:
     async with World() as world:
         leader, mergers = await halves(world)
-        leader.host.core.replicas[CHILD].transfer_away()
-        leader.host.mark(leader.host.core.replicas[CHILD])
+        leader.multiraft.core.replicas[CHILD].transfer_away()
+        leader.multiraft.mark(leader.multiraft.core.replicas[CHILD])
         await world.until(lambda: leader_of(world, CHILD) not in (None, leader))
         await mergers.merge(SHARD, CHILD)
         await assert_whole(world, 3, a=b"old", y=b"old")
@@ -119,7 +119,7 @@ async def test_requests_continue_when_the_merge_is_called_off() -> None:
         mergers.delayed = set()
         assert isinstance(await write, Results)
         assert isinstance(await read, Results)
-        assert not leader.host.core.frozen
+        assert not leader.multiraft.core.frozen
         await mergers.merge(CHILD + 1, CHILD)
         await world.until(lambda: all(covers_all(node) for node in world.nodes.values()))
         assert [group for group, _, _ in shards_of(leader)] == [SHARD, CHILD + 1]
@@ -145,11 +145,11 @@ async def test_a_write_behind_the_freeze_in_the_log_is_refused_and_done_once() -
     async with World() as world:
         leader, mergers = await halves(world)
         await freeze(world, mergers)
-        replica = leader.host.core.replicas[CHILD]
-        await world.until(lambda: all(one.host.core.frozen for one in world.nodes.values()))
+        replica = leader.multiraft.core.replicas[CHILD]
+        await world.until(lambda: all(one.multiraft.core.frozen for one in world.nodes.values()))
         write = Write(2, b"", 0, 0, msgspec.Raw(encode([Put(0, b"z", b"lost")])))
         replica.raw.propose(encode_payload(0, [write]))
-        leader.host.mark(replica)
+        leader.multiraft.mark(replica)
         mergers.delayed = set()
         await world.until(lambda: is_whole(world))
         found = await leader.get(b"z", version=3)
@@ -169,9 +169,9 @@ async def test_requests_that_a_freezing_shard_refuses() -> None:
         assert isinstance(split, Refused)
         assert split.code == Code.CONFLICT
         with pytest.raises(Conflict):
-            await ReplicaChange(leader.host, CHILD, timeout_seconds=1).add(world.nodes["d"].node)
+            await ReplicaChange(leader.multiraft, CHILD, timeout_seconds=1).add(world.nodes["d"].node)
         with pytest.raises(KVError):
-            await shard_merge.step(leader.host, leader.host.core.replicas[CHILD], prepare(world))
+            await shard_merge.step(leader.multiraft, leader.multiraft.core.replicas[CHILD], prepare(world))
         mergers.delayed = set()
         await world.until(lambda: is_whole(world, among=world.founders))
 
@@ -180,10 +180,10 @@ async def test_requests_that_a_freezing_shard_refuses() -> None:
 async def test_shards_on_unlike_nodes_are_not_merged() -> None:
     async with World(spare=1) as world:
         leader, mergers = await halves(world)
-        await ReplicaChange(leader.host, CHILD, timeout_seconds=5).add(world.nodes["d"].node)
+        await ReplicaChange(leader.multiraft, CHILD, timeout_seconds=5).add(world.nodes["d"].node)
         with pytest.raises(Conflict):
             await mergers.merge(SHARD, CHILD)
-        assert not leader.host.core.frozen
+        assert not leader.multiraft.core.frozen
 
 
 @simulated
@@ -206,8 +206,8 @@ async def test_a_split_that_its_caller_cancels_does_not_stop_the_node() -> None:
         async def new_id() -> int:
             return CHILD
 
-        task = asyncio.create_task(ShardSplit(leader.host, SHARD).run(b"m", new_id))
-        await leader.host.until(lambda: bool(leader.replica.proposals.proposed))
+        task = asyncio.create_task(ShardSplit(leader.multiraft, SHARD).run(b"m", new_id))
+        await leader.multiraft.until(lambda: bool(leader.replica.proposals.proposed))
         task.cancel()
         await world.until(lambda: all(covers_all(node) and len(shards_of(node)) == 2 for node in world.nodes.values()))
         assert not leader.fatal
@@ -221,17 +221,17 @@ async def test_the_next_leader_ends_a_merge_whose_leader_is_gone() -> None:
     async with World() as world:
         leader, mergers = await halves(world)
         await freeze(world, mergers)
-        await world.until(lambda: all(CHILD in node.host.core.frozen for node in world.nodes.values()))
+        await world.until(lambda: all(CHILD in node.multiraft.core.frozen for node in world.nodes.values()))
         await mergers.crash(leader)
         mergers.delayed = set()
         left = world.others(leader)
         # With a replica down, it cannot be confirmed that all hold the PrepareMerge, so the merge is aborted.
-        await world.until(lambda: not any(node.host.core.frozen for node in left), seconds=30)
+        await world.until(lambda: not any(node.multiraft.core.frozen for node in left), seconds=30)
         _, child = await both_led(world)
         assert isinstance(await child.get(b"y", shard=CHILD, version=2), Results)
         await leader.boot()
         mergers.look()
-        await world.until(lambda: not leader.host.core.frozen and covers_all(leader))
+        await world.until(lambda: not leader.multiraft.core.frozen and covers_all(leader))
         await mergers.merge(SHARD, CHILD)
         await assert_whole(world, 4, a=b"old", y=b"old")
 
@@ -242,7 +242,7 @@ async def test_crash_of_all_before_the_whole_is_flushed(monkeypatch: pytest.Monk
     async with World() as world:
         leader, mergers = await halves(world)
         for shard in (SHARD, CHILD):  # a merge reads the flushed halves
-            assert await leader.host.snapshots.verify(leader.host.core.replicas[shard])
+            assert await leader.multiraft.snapshots.verify(leader.multiraft.core.replicas[shard])
         monkeypatch.setattr(flush.Flusher, "tick", lambda *_: None)
         await mergers.merge(SHARD, CHILD)
         assert isinstance(await mutate_shard(leader, Put(0, b"x", b"behind"), shard=SHARD, version=3), Results)
@@ -266,7 +266,7 @@ async def test_crash_between_the_flush_and_the_tombstone(monkeypatch: pytest.Mon
         await mergers.merge(SHARD, CHILD)
         assert isinstance(await mutate_shard(leader, Put(0, b"x", b"behind"), shard=SHARD, version=3), Results)
         await world.until(lambda: all(CHILD not in node.states.shards() for node in world.nodes.values()))
-        await world.until(lambda: not any(node.host.flusher.in_flight for node in world.nodes.values()))
+        await world.until(lambda: not any(node.multiraft.flusher.in_flight for node in world.nodes.values()))
         for node in world.nodes.values():
             await mergers.crash(node)
         monkeypatch.setattr(MergeApply, "_write_tombstone", bury)
@@ -285,9 +285,9 @@ async def test_a_source_that_knows_too_little_is_informed_by_its_target(monkeypa
         follower = next(node for node in world.nodes.values() if node is not leader)
         replica = replica_of(follower, CHILD)
         assert replica is not None
-        await world.until(lambda: replica.raw.commit == leader.host.led(CHILD).raw.last_index)
+        await world.until(lambda: replica.raw.commit == leader.multiraft.led(CHILD).raw.last_index)
         before = replica.raw.commit
-        core = follower.host.core
+        core = follower.multiraft.core
         deliver = core.on_messages
 
         def without_new_commits(node: str, messages: list[GroupMessage]) -> None:
@@ -330,13 +330,13 @@ async def test_a_source_that_can_not_be_had_is_healed_by_a_snapshot_of_the_whole
     async with World(flush_interval_ms=100) as world:
         leader, mergers = await halves(world)
         follower = next(node for node in world.nodes.values() if node is not leader)
-        hand_over = follower.host.core.applier.hand_over
-        follower.host.core.applier.hand_over = lambda target, commit, index: None
+        hand_over = follower.multiraft.core.applier.hand_over
+        follower.multiraft.core.applier.hand_over = lambda target, commit, index: None
         await mergers.merge(SHARD, CHILD)
         await world.until(lambda: SHARD in follower.environment.work.held)
         await fill(leader, b"x", version=3)
         await world.until(lambda: follower.environment.metrics.snapshots_installed >= 1, seconds=60)
-        follower.host.core.applier.hand_over = hand_over
+        follower.multiraft.core.applier.hand_over = hand_over
         await assert_whole(world, 3, a=b"old", y=b"old", x39=b"v" * 100)
 
 
@@ -356,7 +356,7 @@ async def test_a_source_that_lost_its_state_is_cleared_away_by_a_snapshot_of_the
         start, end = source.state.descriptor.start, source.state.descriptor.end
         await world.until(lambda: source.raw.durable_index == source.raw.last_index and CHILD in leader.states.shards())
         with deaf_for(follower, CHILD):
-            follower.host.lifecycle.reload_without_state(source)
+            follower.multiraft.lifecycle.reload_without_state(source)
             image = leader.states.shards()[CHILD]
             follower.states.install_begin(SnapshotHeader(CHILD, image, start, end), lambda: None)
             mergers.delayed = set()
@@ -372,11 +372,11 @@ async def test_a_source_that_lost_its_log_does_not_keep_the_node_busy() -> None:
     async with World() as world:
         leader, mergers = await halves(world)
         await freeze(world, mergers)
-        core, target, source = leader.host.core, leader.replica, leader.host.core.replicas[CHILD]
+        core, target, source = leader.multiraft.core, leader.replica, leader.multiraft.core.replicas[CHILD]
         assert source.state is not None
         commit = CommitMerge(2, 1, source.state.descriptor, index=source.raw.last_index + 1, term=source.raw.term)
         core.dirty.clear()
-        assert leader.host.lifecycle.merge_apply.hand_over(target, commit, 100) is None
+        assert leader.multiraft.lifecycle.merge_apply.hand_over(target, commit, 100) is None
         assert CHILD not in core.dirty, "each turn would bring on the next"
         mergers.delayed = set()
         await world.until(lambda: is_whole(world))

@@ -100,7 +100,7 @@ class MergeStorm(Storm):
         if apart:
             node, group, to = self.world.rng.choice(apart)
             with contextlib.suppress(KVError, TimeoutError):
-                await ReplicaChange(node.host, group, timeout_seconds=1).add(to)
+                await ReplicaChange(node.multiraft, group, timeout_seconds=1).add(to)
 
     async def change(self, node: SimNode, replica: Replica, action: str, other: SimNode) -> None:
         """Keep three replicas if a disk may be damaged: with only two, one of them could be the damaged one."""
@@ -115,7 +115,7 @@ class MergeStorm(Storm):
         waits for a snapshot, because that replica has already dropped its data.
         """
         others = self.world.others(node)
-        replicas = [replica for other in others for replica in other.host.core.replicas.values()]
+        replicas = [replica for other in others for replica in other.multiraft.core.replicas.values()]
         if any(replica.state is None or replica.healing.damaged for replica in replicas):
             return
         self.damaged = node
@@ -157,31 +157,31 @@ class MergeStorm(Storm):
         """
         led = [descriptor for _, replica in self.led() if (descriptor := replica.leads) is not None]
         for node in self.world.nodes.values():
-            for replica in node.host.core.replicas.values():
+            for replica in node.multiraft.core.replicas.values():
                 state = replica.state
                 orphaned = state is not None and not replica.raw.hears_leader
                 if state is not None and orphaned and any(is_over(state.descriptor, one) for one in led):
                     replica.on_removed()
-                    node.host.mark(replica)
+                    node.multiraft.mark(replica)
 
     def read_all(self) -> None:
         """Scan the damaged node's shards, as a backup would. Corruption on disk is detected only when it is read."""
         node = self.damaged
-        for replica in list(node.host.core.replicas.values()) if node is not None and node.running else ():
+        for replica in list(node.multiraft.core.replicas.values()) if node is not None and node.running else ():
             if node is not None and replica.state is not None and not replica.failed:
                 descriptor = replica.state.descriptor
                 try:
                     node.states.scan(descriptor.start, descriptor.end, limit=10_000, bytes_max=1 << 30)
                 except DamagedRecord as error:
                     replica.mark_corrupt(error)
-                    node.host.mark(replica)
+                    node.multiraft.mark(replica)
 
     def settled(self) -> bool:
         self.remove_merged_sources()
         self.read_all()
-        hosts = [node.host for node in self.world.nodes.values()]
-        waits = any(host.core.frozen or host.environment.work.held for host in hosts)
-        failed = any(replica.failed for host in hosts for replica in host.core.replicas.values())
+        hosts = [node.multiraft for node in self.world.nodes.values()]
+        waits = any(multiraft.core.frozen or multiraft.environment.work.held for multiraft in hosts)
+        failed = any(replica.failed for multiraft in hosts for replica in multiraft.core.replicas.values())
         return not waits and not failed and super().settled()
 
 
@@ -198,7 +198,7 @@ class Pauses:
             return
         held = self._held[node.name] = []
         self._mergers.paused.add(node.name)
-        host = node.host
+        multiraft = node.multiraft
         for name in (
             "_run_iteration",
             "_tick",
@@ -208,7 +208,7 @@ class Pauses:
             "on_peer_up",
             "on_peer_gone",
         ):
-            setattr(host, name, functools.partial(self._hold, node.name, held, getattr(host, name)))
+            setattr(multiraft, name, functools.partial(self._hold, node.name, held, getattr(multiraft, name)))
         self._timers[node.name] = asyncio.get_running_loop().call_later(seconds, self.end, node)
 
     def _hold(self, name: str, held: list[Callable[[], None]], call: Callable[..., None], *arguments: Any) -> None:

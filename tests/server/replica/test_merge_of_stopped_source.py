@@ -15,7 +15,7 @@ async def test_the_target_and_the_unborn_child_are_both_restored(monkeypatch):
     async with World(flush_interval_ms=600_000) as world:
         leader, mergers = await halves(world)
         sick = world.others(leader)[0]
-        assert sick.host.flusher.begin()
+        assert sick.multiraft.flusher.begin()
         await world.until(lambda: CHILD in sick.states.shards())
         await split_at(leader, b"t", GRANDCHILD, shard=CHILD)
         await world.until(lambda: (child := replica_of(sick, GRANDCHILD)) is not None and not child.starting)
@@ -34,8 +34,8 @@ async def test_the_target_and_the_unborn_child_are_both_restored(monkeypatch):
         monkeypatch.setattr(Repairs, "rebuild", rebuild_too_late)
         await sick.boot()
         await world.until(lambda: replica_of(sick, CHILD).failed and leader_of(world, CHILD))
-        assert GRANDCHILD in sick.host.lifecycle.split_apply.awaiting_replay
+        assert GRANDCHILD in sick.multiraft.lifecycle.split_apply.awaiting_replay
         await mergers.merge(SHARD, CHILD)
-        await world.until(lambda: covers_all(sick) and CHILD not in sick.host.core.replicas, seconds=120)
+        await world.until(lambda: covers_all(sick) and CHILD not in sick.multiraft.core.replicas, seconds=120)
         assert [group for group, _, _ in shards_of(sick)] == [SHARD, GRANDCHILD]
         check_ranges(world)

@@ -45,8 +45,8 @@ async def test_a_target_that_was_taken_in_itself_lets_its_source_continue() -> N
         await freeze(world, mergers, target=CHILD + 1)
         write = mutate_shard(leader, Put(0, b"z", b"1"), shard=CHILD, version=2, timeout_ms=8_000)
         await freeze(world, mergers, source=CHILD + 1)
-        middle = leader.host.core.replicas[CHILD + 1]
-        await world.until(lambda: all(CHILD + 1 in node.host.core.frozen for node in world.nodes.values()))
+        middle = leader.multiraft.core.replicas[CHILD + 1]
+        await world.until(lambda: all(CHILD + 1 in node.multiraft.core.frozen for node in world.nodes.values()))
         assert middle.state is not None
         assert middle.state.merging is not None
         merging = middle.state.merging
@@ -57,7 +57,7 @@ async def test_a_target_that_was_taken_in_itself_lets_its_source_continue() -> N
             index=merging.index,
             term=merging.term,
         )
-        await shard_merge.step(leader.host, leader.replica, commit)
+        await shard_merge.step(leader.multiraft, leader.replica, commit)
         assert [group for group, _, _ in shards_of(leader)] == [SHARD, CHILD]
         mergers.delayed = set()
         assert isinstance(await write, Results)
@@ -74,7 +74,7 @@ async def test_three_adjacent_shards_merge_in_either_order() -> None:
             mergers.merge(SHARD, CHILD + 1), mergers.merge(CHILD + 1, CHILD), return_exceptions=True
         )
         assert not all(isinstance(one, Exception) for one in both), both
-        await world.until(lambda: not any(node.host.core.frozen for node in world.nodes.values()))
+        await world.until(lambda: not any(node.multiraft.core.frozen for node in world.nodes.values()))
         await world.until(lambda: all(covers_all(node) for node in world.nodes.values()))
         check_ranges(world)
 
@@ -84,9 +84,9 @@ async def test_a_change_of_the_targets_replicas_calls_the_merge_off() -> None:
     async with World(spare=1) as world:
         leader, mergers = await halves(world)
         await freeze(world, mergers)
-        await ReplicaChange(leader.host, SHARD, timeout_seconds=5).add_learner(world.nodes["d"].node)
+        await ReplicaChange(leader.multiraft, SHARD, timeout_seconds=5).add_learner(world.nodes["d"].node)
         mergers.delayed = set()
-        await world.until(lambda: not leader.host.core.frozen)
+        await world.until(lambda: not leader.multiraft.core.frozen)
         assert isinstance(await leader.get(b"y", shard=CHILD, version=2), Results)
         check_ranges(world)
 
@@ -96,7 +96,7 @@ async def test_a_frozen_shard_that_fell_asleep_is_taken_in() -> None:
     async with World() as world:
         leader, mergers = await halves(world)
         await freeze(world, mergers)
-        await world.until(lambda: leader.host.core.replicas[CHILD].raw.asleep and leader.replica.raw.asleep)
+        await world.until(lambda: leader.multiraft.core.replicas[CHILD].raw.asleep and leader.replica.raw.asleep)
         mergers.delayed = set()
         await assert_whole(world, 3, a=b"old", y=b"old")
 
@@ -107,13 +107,15 @@ async def test_a_backup_that_waits_at_a_frozen_shard_learns_where_its_keys_are()
         leader, mergers = await halves(world)
         await freeze(world, mergers)
         follower = next(node for node in world.nodes.values() if node is not leader)
-        opening = [asyncio.ensure_future(ShardBackups(one.host).open(CHILD, b"m", b"")) for one in (leader, follower)]
+        opening = [
+            asyncio.ensure_future(ShardBackups(one.multiraft).open(CHILD, b"m", b"")) for one in (leader, follower)
+        ]
         await asyncio.sleep(0.2)
         mergers.delayed = set()
         for result in await asyncio.gather(*opening, return_exceptions=True):
             assert isinstance(result, KVError)
             assert result.code in (Code.STALE_ROUTE, Code.UNAVAILABLE)
-        backup = await ShardBackups(follower.host).open(SHARD, b"m", b"")
+        backup = await ShardBackups(follower.multiraft).open(SHARD, b"m", b"")
         assert (backup.start[4:], backup.descriptor.version) == (b"m", 3)
         backup.close()
 
@@ -124,7 +126,7 @@ async def test_a_target_split_again_at_the_same_key_does_not_deny_the_merge() ->
     async with World() as world:
         leader, mergers = await halves(world)
         await freeze(world, mergers)
-        state = leader.host.core.replicas[CHILD].state
+        state = leader.multiraft.core.replicas[CHILD].state
         assert state is not None
         merging, source = state.merging, state.descriptor
         assert merging is not None
@@ -132,9 +134,9 @@ async def test_a_target_split_again_at_the_same_key_does_not_deny_the_merge() ->
         await world.until(lambda: is_whole(world))
         assert isinstance(await split_at(leader, b"m", CHILD + 1), Results)
         await both_led(world, CHILD + 1)
-        assert await shard_merge.bar(leader.host, leader.host.core.replicas[SHARD], merging, source)
+        assert await shard_merge.bar(leader.multiraft, leader.multiraft.core.replicas[SHARD], merging, source)
         await mergers.merge(SHARD, CHILD + 1)
-        assert await shard_merge.bar(leader.host, leader.host.core.replicas[SHARD], merging, source)
+        assert await shard_merge.bar(leader.multiraft, leader.multiraft.core.replicas[SHARD], merging, source)
 
 
 @simulated
@@ -147,7 +149,7 @@ async def test_a_shard_that_came_of_the_whole_waits_until_the_target_has_taken_t
             await mergers.merge(SHARD, CHILD)
             assert isinstance(await split_at(leader, b"m", CHILD + 1), Results)
             await both_led(world, CHILD + 1)
-            await world.until(lambda: CHILD + 1 in follower.host.core.replicas)
+            await world.until(lambda: CHILD + 1 in follower.multiraft.core.replicas)
             await asyncio.sleep(2.0)
             assert [group for group, _, _ in shards_of(follower)] == [SHARD, CHILD]
             assert isinstance(await mutate_shard(leader, Put(0, b"b", b"1"), shard=SHARD, version=4), Results)
@@ -183,17 +185,17 @@ async def test_a_leader_that_was_cut_off_while_it_froze_its_shard_serves_it_when
     """The next leader's first entry shows that the PrepareMerge was lost. The log may never reach its index again."""
     async with World() as world:
         leader, _ = await halves(world)
-        replica = leader.host.core.replicas[CHILD]
+        replica = leader.multiraft.core.replicas[CHILD]
         prepared = prepare(world)
         world.isolate(leader)
         writes = []
         for number in range(3):
             writes.append(mutate_shard(leader, Put(0, b"x%d" % number, b"lost"), shard=CHILD, version=2))
             await asyncio.sleep(0.005)
-        freezing = asyncio.create_task(shard_merge.step(leader.host, replica, prepared))
+        freezing = asyncio.create_task(shard_merge.step(leader.multiraft, replica, prepared))
         await asyncio.sleep(0.005)
         assert [one.admin for one in replica.proposals.proposed] == [None, None, None, prepared]
-        await world.until(lambda: any(node.host.leads(CHILD) for node in world.others(leader)))
+        await world.until(lambda: any(node.multiraft.leads(CHILD) for node in world.others(leader)))
         world.network.heal()
         for write in writes:
             answer = await write
@@ -201,10 +203,10 @@ async def test_a_leader_that_was_cut_off_while_it_froze_its_shard_serves_it_when
             assert (answer.code, answer.definite) == (Code.NOT_LEADER, True)
         with pytest.raises(KVError):
             await freezing
-        other = next(node for node in world.others(leader) if node.host.leads(CHILD))
-        await world.until(lambda: replica.raw.applied == other.host.core.replicas[CHILD].raw.commit)
-        other.host.core.replicas[CHILD].raw.transfer_leader(replica.replica_id)
-        other.host.mark(other.host.core.replicas[CHILD])
+        other = next(node for node in world.others(leader) if node.multiraft.leads(CHILD))
+        await world.until(lambda: replica.raw.applied == other.multiraft.core.replicas[CHILD].raw.commit)
+        other.multiraft.core.replicas[CHILD].raw.transfer_leader(replica.replica_id)
+        other.multiraft.mark(other.multiraft.core.replicas[CHILD])
         await world.until(lambda: replica.leads is not None)
         assert isinstance(await mutate_shard(leader, Put(0, b"x", b"new"), shard=CHILD, version=2), Results)
         assert isinstance(await leader.get(b"x", shard=CHILD, version=2), Results)

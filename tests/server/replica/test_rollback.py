@@ -18,12 +18,12 @@ from tests.server.replica.world import FIRST_MORE, SHARD, SimNode, World, simula
 
 
 async def lead_all(world: World, node: SimNode) -> None:
-    for group, replica in node.host.core.replicas.items():
+    for group, replica in node.multiraft.core.replicas.items():
         async with asyncio.timeout(20):
             while (leader := leader_of(world, group)) is not node:
                 if leader is not None:
-                    leader.host.led(group).raw.transfer_leader(replica.replica_id)
-                    leader.host.mark(leader.host.led(group))
+                    leader.multiraft.led(group).raw.transfer_leader(replica.replica_id)
+                    leader.multiraft.mark(leader.multiraft.led(group))
                 await asyncio.sleep(0.1)
 
 
@@ -47,7 +47,7 @@ async def write(leader: SimNode) -> None:
 
 
 def barred(node: SimNode) -> set[int]:
-    return {group for group, replica in node.host.core.replicas.items() if replica.raw.barred}
+    return {group for group, replica in node.multiraft.core.replicas.items() if replica.raw.barred}
 
 
 async def assert_recovers(world: World, node: SimNode, *, version: int = 1) -> None:
@@ -102,7 +102,7 @@ async def test_evidence_in_one_hibernating_group_suspends_the_others() -> None:
         await lead_all(world, leader)
         old = await copy_disk(node)
         await write(leader)
-        await world.until(lambda: all(one.raw.asleep for one in leader.host.core.replicas.values()))
+        await world.until(lambda: all(one.raw.asleep for one in leader.multiraft.core.replicas.values()))
         await restart(node, old)
         with deaf_for(node, 1), deaf_for(node, FIRST_MORE):
             await asyncio.sleep(3)
@@ -167,8 +167,8 @@ async def test_a_shard_created_after_the_copy_starts_suspended(
         with deaf_for(node, CHILD):
             await asyncio.sleep(2)
             assert (replica_of(node, CHILD) is None) == by_snapshot
-            ids = {place: number for number, place in leader.host.led(CHILD).node_of.items()}
-            node.host.lifecycle.admit(CHILD, ids[node.node])  # as a request for its vote would
+            ids = {place: number for number, place in leader.multiraft.led(CHILD).node_of.items()}
+            node.multiraft.lifecycle.admit(CHILD, ids[node.node])  # as a request for its vote would
             await asyncio.sleep(0.1)
             assert barred(node) == {CHILD}
         await assert_recovers(world, node, version=2)
@@ -181,9 +181,9 @@ async def test_groups_that_need_every_vote_stay_available(voters: int) -> None:
         leader, node, third = world.founders
         await lead_all(world, node)
         for leaving in (third, leader)[: 3 - voters]:
-            await ReplicaChange(node.host, FIRST_MORE, timeout_seconds=20).remove(leaving.node)
+            await ReplicaChange(node.multiraft, FIRST_MORE, timeout_seconds=20).remove(leaving.node)
         node.replica.raw.transfer_leader(leader.replica.replica_id)
-        node.host.mark(node.replica)
+        node.multiraft.mark(node.replica)
         await asyncio.sleep(1)
         old = await copy_disk(node)
         await write(leader)
@@ -204,9 +204,9 @@ async def test_new_replicas_are_not_suspected_forever(monkeypatch: pytest.Monkey
         await write(leader)
         await restart(node, old)
         await asyncio.sleep(2)
-        assert node.host.core.rollback.mark_for_new(ConfState())
+        assert node.multiraft.core.rollback.mark_for_new(ConfState())
         await asyncio.sleep(2)
-        assert not node.host.core.rollback.mark_for_new(ConfState())
+        assert not node.multiraft.core.rollback.mark_for_new(ConfState())
 
 
 @pytest.mark.parametrize("seed", range(10))

@@ -130,7 +130,7 @@ def test_entries_learn_when_they_became_durable() -> None:
 def hold_up(cluster: LocalCluster, *names: str, wait: Callable[[], object]) -> None:
     """Call `wait` before each log commit on these nodes."""
     for name in names:
-        writer = cluster.nodes[name].host.environment.log_store.journaled._writer  # type: ignore[attr-defined]
+        writer = cluster.nodes[name].multiraft.environment.log_store.journaled._writer  # type: ignore[attr-defined]
         commit: Callable[[Sequence[Any]], None] = writer._commit
 
         def slowly(jobs: Sequence[Any], commit: Callable[[Sequence[Any]], None] = commit) -> None:

@@ -132,7 +132,7 @@ def test_only_the_proposer_of_a_split_leads_the_childs_first_term(
             def apply_and_die(replica: Replica, *arguments: Any) -> None:
                 apply_split(replica, *arguments)
                 if replica is parent:
-                    leader.host.halt()
+                    leader.multiraft.halt()
 
             monkeypatch.setattr("kvstore.server.replica.apply.apply_split", apply_and_die)
             split_at(leader, b"m", CHILD)
@@ -255,14 +255,14 @@ async def test_flush_writes_both_halves_at_one_cut() -> None:
         await split_at(leader, b"m", CHILD)
         await both_led(world)
         for node in world.nodes.values():
-            await world.until(lambda node=node: CHILD in node.host.core.replicas)  # type: ignore[misc]
-            assert node.host.flusher.begin()
-        await world.until(lambda: not any(node.host.flusher.in_flight for node in world.nodes.values()))
+            await world.until(lambda node=node: CHILD in node.multiraft.core.replicas)  # type: ignore[misc]
+            assert node.multiraft.flusher.begin()
+        await world.until(lambda: not any(node.multiraft.flusher.in_flight for node in world.nodes.values()))
         for node in world.nodes.values():
             assert set(node.states.shards()) == {1, SHARD, CHILD}
             await node.crash()
             await node.boot()
-            assert not node.host.lifecycle.split_apply.awaiting_replay
+            assert not node.multiraft.lifecycle.split_apply.awaiting_replay
             assert covers_all(node)
         _, child = await both_led(world)
         found = await child.get(b"v", shard=CHILD, version=2)

@@ -23,7 +23,7 @@ from kvstore.server.admin.merges import MergeAdmin
 from kvstore.server.config.node import NodeConfig
 from kvstore.server.meta.bootstrap import Founders, founding_shards
 from kvstore.server.metrics import Metrics
-from kvstore.server.multiraft.driver import HostDriver
+from kvstore.server.multiraft.driver import MultiRaft
 from kvstore.server.placement.execution.replica_change import CATCH_UP_ENTRIES
 from kvstore.server.replica.environment import Environment, NodeAddress
 from kvstore.server.replica.replica import Replica
@@ -58,7 +58,7 @@ class LoopClock:
 
 
 class Events:
-    """Passes a host's events to the parts of a node that a test has."""
+    """Passes MultiRaft's events to the parts of a node that a test has."""
 
     def __init__(self, shard_map: ShardMap) -> None:
         self.shard_map = shard_map
@@ -96,7 +96,7 @@ class SimNode:
         self.clock_ahead_ms = 0  # takes effect at the next boot
 
     def open(self) -> None:
-        """Open the stores and create the host without starting it."""
+        """Open the stores and create MultiRaft without starting it."""
         loop = asyncio.get_running_loop()
         self.boots += 1
         self.log = MemoryLogStore(self.disk, loop=loop, on_fatal=self.fatal.append)
@@ -114,12 +114,12 @@ class SimNode:
         )
         for other in self.world.nodes.values():
             self.environment.addresses[other.node] = NodeAddress(other.name, other.address)
-        self.host = HostDriver(self.environment, on_fatal=self.fatal.append)
-        self.shard_map = ShardMap(self.host.core)
+        self.multiraft = MultiRaft(self.environment, on_fatal=self.fatal.append)
+        self.shard_map = ShardMap(self.multiraft.core)
         self.environment.attach_routes(self.shard_map)
         self.events = Events(self.shard_map)
-        self.host.report_to(self.events)
-        self.router = ShardRouter(self.host, self.environment, self.shard_map, Forwarder())
+        self.multiraft.report_to(self.events)
+        self.router = ShardRouter(self.multiraft, self.environment, self.shard_map, Forwarder())
         self.service = Service(self.router, self.environment.config.limits)
 
     async def boot(self) -> None:
@@ -131,23 +131,23 @@ class SimNode:
         )
         self.transport: MemoryTransport = self.world.network.transport(identity, self.address)
         self.transport.set_peers({other.node: other.address for other in self.world.nodes.values()})
-        self.host.attach(self.transport)
-        self.host.start()
-        await self.transport.start(self.host)
-        self.host.campaign_if_alone()
+        self.multiraft.attach(self.transport)
+        self.multiraft.start()
+        await self.transport.start(self.multiraft)
+        self.multiraft.campaign_if_alone()
         self.running = True
 
     async def crash(self) -> None:
         """Simulate SIGKILL: unsynced writes are lost, and peers are not notified."""
         self.running = False
         self.disk.crash()
-        self.host.halt()
+        self.multiraft.halt()
         self.transport.kill()
-        await self.host.close()
+        await self.multiraft.close()
 
     @property
     def replica(self) -> Replica:
-        return self.host.core.replicas[SHARD]
+        return self.multiraft.core.replicas[SHARD]
 
     # -- requests
 
@@ -185,7 +185,7 @@ class SimNode:
         future: asyncio.Future[Answer] = asyncio.get_running_loop().create_future()
         raw = msgspec.Raw(encode([Get(0, key)]))
         self.service.read(Read(1, shard, version, timeout_ms, max_staleness_ms, raw), future.set_result)
-        self.host.begin_reads_soon()
+        self.multiraft.begin_reads_soon()
         return future
 
 
@@ -219,7 +219,7 @@ class World:
             shards = (*founding_shards(founders), *more_shards(founders, self.more)) if node in self.founders else ()
             for descriptor, conf_state in shards:
                 written: asyncio.Future[None] = loop.create_future()
-                node.host.lifecycle.found(descriptor, conf_state, done=functools.partial(written.set_result, None))
+                node.multiraft.lifecycle.found(descriptor, conf_state, done=functools.partial(written.set_result, None))
                 await written
             node.log.close()
             node.states.close()
@@ -237,7 +237,7 @@ class World:
 
     def leaders(self, *, among: list[SimNode] | None = None) -> list[SimNode]:
         nodes = among if among is not None else list(self.nodes.values())
-        return [node for node in nodes if node.running and node.host.leads(SHARD)]
+        return [node for node in nodes if node.running and node.multiraft.leads(SHARD)]
 
     async def leader(self, *, among: list[SimNode] | None = None) -> SimNode:
         """Wait for a leader that can commit, as shown by a successful read."""

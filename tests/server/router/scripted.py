@@ -13,8 +13,8 @@ from kvstore.base.shards import Route
 from kvstore.base.versions import ClusterVersion
 from kvstore.operations import Get, encode
 from kvstore.server.config.node import NodeConfig
-from kvstore.server.multiraft.core import HostCore
-from kvstore.server.multiraft.driver import HostDriver
+from kvstore.server.multiraft.core import MultiRaftCore
+from kvstore.server.multiraft.driver import MultiRaft
 from kvstore.server.replica.cluster_time import ClusterTime
 from kvstore.server.replica.environment import Environment, NodeAddress, NodeAddresses
 from kvstore.server.resources.memory import Memory
@@ -86,14 +86,14 @@ class Place:
         )
         self.environment.cluster_time = ClusterTime(self.environment.clock)
         self.core = SimpleNamespace(replicas={}, changed_routes={}, environment=self.environment)
-        self.host = SimpleNamespace(core=self.core, environment=self.environment, leads=lambda shard: False)
+        self.multiraft = SimpleNamespace(core=self.core, environment=self.environment, leads=lambda shard: False)
 
     def router(self, script: Script, *known: Route) -> ShardRouter:
-        shard_map = ShardMap(cast(HostCore, self.core))
+        shard_map = ShardMap(cast(MultiRaftCore, self.core))
         self.environment.addresses.report_to(shard_map)
         shard_map.learn(known)
         return ShardRouter(
-            cast(HostDriver, self.host), cast(Environment, self.environment), shard_map, cast(Forwarder, script)
+            cast(MultiRaft, self.multiraft), cast(Environment, self.environment), shard_map, cast(Forwarder, script)
         )
 
 

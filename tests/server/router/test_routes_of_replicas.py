@@ -1,6 +1,6 @@
 """Hosts report leader changes and stopped replicas to their shard maps, without gossip.
 
-The tests run simulated hosts, and compare each node's map with the actual leaders.
+The tests run simulated nodes, and compare each node's map with the actual leaders.
 """
 
 import asyncio
@@ -75,5 +75,5 @@ async def test_writes_alone_change_nothing_that_is_shown() -> None:
         before = [node.router.routing().version for node in world.nodes.values()]
         for number in range(50):
             await leader.put(b"k", b"%d" % number)
-        assert all(not node.host.core.changed_routes for node in world.nodes.values())
+        assert all(not node.multiraft.core.changed_routes for node in world.nodes.values())
         assert [node.router.routing().version for node in world.nodes.values()] == before

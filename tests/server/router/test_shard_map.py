@@ -21,7 +21,7 @@ from kvstore.client.network.routes import RouteTable
 from kvstore.server.gossip.hint import encode
 from kvstore.server.gossip.leader_hints import LeaderHints
 from kvstore.server.meta.keyspaces import KeyspaceRecord, encode_keyspace
-from kvstore.server.multiraft.core import HostCore
+from kvstore.server.multiraft.core import MultiRaftCore
 from kvstore.server.replica.environment import NodeAddress, NodeAddresses
 from kvstore.server.router import shard_map as shard_map_module
 from kvstore.server.router.shard_map import ShardMap
@@ -68,7 +68,7 @@ class Place:
         self.records: list[SimpleNamespace] = []  # keyspace records in the meta group
         self.core = SimpleNamespace(replicas=self.replicas, changed_routes={}, environment=environment)
         self.hints = LeaderHints(node_id(ME))
-        self.map = ShardMap(cast(HostCore, self.core))
+        self.map = ShardMap(cast(MultiRaftCore, self.core))
         self.addresses.report_to(self.map)
         self.alive = list(self.addresses.values())
         self.map.attach(self.hints, lambda: self.alive)
@@ -450,11 +450,11 @@ async def test_a_waiter_is_woken_by_a_hint_a_replica_an_address_and_a_member() -
 
     def elect() -> None:
         place.replica(shard(term=3), leader=3)
-        place.map.touch()  # as the host does at the end of an iteration
+        place.map.touch()  # as MultiRaft does at the end of an iteration
 
     def look_up_first() -> None:
         place.replica(shard(term=4), leader=1)
-        place.map.find(1, b"k")  # the lookup processes the change before the host's iteration ends
+        place.map.find(1, b"k")  # the lookup processes the change before MultiRaft's iteration ends
 
     def leave() -> None:
         place.alive.pop()

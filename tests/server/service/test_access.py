@@ -97,7 +97,7 @@ async def test_revocation_applies_to_the_next_frame_and_to_a_delayed_body(monkey
 @pytest.mark.slow
 async def test_only_a_verified_peer_can_act_for_a_caller(principals):
     async with secured(nodes=4) as api:
-        edge = next(name for name, node in api.cluster.nodes.items() if 2 not in node.host.core.replicas)
+        edge = next(name for name, node in api.cluster.nodes.items() if 2 not in node.multiraft.core.replicas)
         assert await api.status("writer", "PUT", KEY, node=edge) == 200
         assert await api.status("reader", "GET", KEY, node=edge) == 200
         async with api.stream("owner", edge, {"Kv-Peer": "1"}) as socket:

@@ -100,7 +100,7 @@ async def marked_cluster(monkeypatch):
 def report_problems(api, monkeypatch):
     """Make a failed split by load and a standby's problem appear in the reports, and return the former's message."""
     with pytest.raises(Invalid) as refused:
-        descriptor = api.cluster.nodes["n1"].host.core.replicas[2].state.descriptor
+        descriptor = api.cluster.nodes["n1"].multiraft.core.replicas[2].state.descriptor
         find_balance([BEFORE] * SAMPLE_KEYS_MIN, replace(descriptor, end=keyspace_prefix(2)))
     text = refused.value.message
     operator = {"id": 1, "kind": "split", "shard": 2, "reason": "", "state": "failed", "error": text, "steps": []}
@@ -123,7 +123,7 @@ def report_problems(api, monkeypatch):
 async def lock(api, route):
     """Leave a prepared transaction that writes a foreign key and one of the tenant's."""
     node = api.cluster.nodes[await api.cluster.leader(route.id)]
-    attempt = two_phase.Attempt(os.urandom(16), BEFORE, 0, node.host.core.replicas[route.id].stamp_now())
+    attempt = two_phase.Attempt(os.urandom(16), BEFORE, 0, node.multiraft.core.replicas[route.id].stamp_now())
     txn = ops.Txn(0, [], [ops.Put(0, BEFORE, VALUE), ops.Put(0, b"a/4", VALUE)])
     prepare = frame(two_phase.Prepare(0, route.start, route.end, attempt, txn), route.id)
     prepare.version = route.version
@@ -206,7 +206,7 @@ async def test_no_answer_shows_a_foreign_key(monkeypatch, caplog):
         assert not shows_marker(caplog.text.encode())
 
         for node in api.cluster.nodes.values():
-            replicas = node.host.core.replicas
+            replicas = node.multiraft.core.replicas
             replicas[routes[2].id].fail(f"apply failed: {KeyError(AFTER)!r}")
             replicas[2].report_damage(DamagedRecord(f"the data record {BEFORE!r} is damaged"))
         for who in CALLERS:

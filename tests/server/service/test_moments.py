@@ -58,7 +58,7 @@ async def transfer(kv, source, target):
 
 
 def metric(world, name):
-    return sum(getattr(one.node.host.environment.metrics, name) for one in world.cluster.machines.values())
+    return sum(getattr(one.node.multiraft.environment.metrics, name) for one in world.cluster.machines.values())
 
 
 def pins(world):

@@ -72,8 +72,8 @@ async def test_a_tenant_works_across_splits_merges_and_the_upgrade(monkeypatch):
         async with api.cluster.client(token=token("tenant"), timeout=20) as kv:
             with monkeypatch.context() as patch:  # nodes of the previous release cannot serve rounded routes
                 for node in api.cluster.nodes.values():
-                    patch.setattr(node.host.environment, "cluster_version", ClusterVersion())
-                    patch.setattr(node.host.environment.cluster_version, "learn", lambda _: False)
+                    patch.setattr(node.multiraft.environment, "cluster_version", ClusterVersion())
+                    patch.setattr(node.multiraft.environment.cluster_version, "learn", lambda _: False)
                 assert [one.start.decode() for one in await kv.routes()] == ["", *BOUNDS]
                 await use(kv, b"0")
             assert [one.start for one in await kv.routes()] == [b"", b"d/", b"d/5", b"p/", b"p/5"]

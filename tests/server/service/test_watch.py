@@ -117,7 +117,7 @@ def test_open_watches_take_from_the_memory_budget_and_one_stream_leaves_room_for
     monkeypatch.setattr("kvstore.server.service.watch.watcher.FEW_WATCHES", 1)
 
     async def scenario(world):
-        pool = world.cluster.machines["n1"].node.host.environment.memory.open_watches
+        pool = world.cluster.machines["n1"].node.multiraft.environment.memory.open_watches
         pool.total = 8 * WATCH_BYTES
         greedy = await world.watch()
         for number in range(2, 9):

@@ -167,7 +167,7 @@ def test_a_busy_keyspace_or_a_huge_revision_displaces_no_recent_changes_of_other
 async def test_unread_changes_stay_within_the_share_and_other_readers_continue(monkeypatch):
     take, sessions = StreamSession.take, {}
     async with secured() as api, api.stream("reader") as slow, api.stream("reader") as fast, asyncio.timeout(60):
-        api.cluster.nodes["n1"].host.environment.memory.watches.total = 2 * MIB
+        api.cluster.nodes["n1"].multiraft.environment.memory.watches.total = 2 * MIB
         monkeypatch.setattr(StreamSession, "take", lambda session: take(sessions.setdefault(session, session)))
         for socket in (slow, fast):
             await ask(socket, stream.Watch(1, "default", b"", b"", credit=1 << 60))

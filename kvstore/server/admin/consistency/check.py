@@ -19,7 +19,7 @@ from kvstore.server.admin.consistency.report import compare
 from kvstore.server.admin.peers import calls
 from kvstore.server.admin.peers.calls import HASH_SECONDS_MAX
 from kvstore.server.admin.peers.rpc import AdminCall
-from kvstore.server.multiraft.driver import HostDriver
+from kvstore.server.multiraft.driver import MultiRaft
 from kvstore.server.multiraft.hashes import HashProgress, Position
 from kvstore.server.replica.state_hash import SCHEME
 from raft import RaftError
@@ -40,12 +40,12 @@ def hash_seconds(data_bytes: int) -> int:
 
 
 class ShardCheck:
-    def __init__(self, host: HostDriver, shard: int, check: str, send: Send[str]) -> None:
+    def __init__(self, multiraft: MultiRaft, shard: int, check: str, send: Send[str]) -> None:
         """`check` is a unique id. Raises NotLeader."""
-        self._host = host
+        self._multiraft = multiraft
         self._send = send
         self._shard, self._check = shard, check
-        self._replica = host.led(shard)
+        self._replica = multiraft.led(shard)
         assert self._replica.state is not None
         self._state = self._replica.state
         self._descriptor = self._state.descriptor
@@ -57,7 +57,7 @@ class ShardCheck:
     async def run(self) -> ConsistencyReport:
         """Collect and compare the hashes."""
         await self._capture()
-        clock = self._host.environment.clock
+        clock = self._multiraft.environment.clock
         seconds = hash_seconds(self._state.data_bytes)
         deadline_ms = clock.boot_ms() + seconds * 1_000
         # Finished replicas are polled too: this keeps their jobs alive, and shows that the majority is still running.
@@ -73,7 +73,7 @@ class ShardCheck:
 
     async def publish(self, report: ConsistencyReport) -> None:
         """Send the result to every replica. One that misses it is dealt with by the next check."""
-        own = self._host.environment.node
+        own = self._multiraft.environment.node
         await self._finish(own, report)
         others = [member.node for member in self._descriptor.replicas if member.node != own]
         await asyncio.gather(*(self._finish(node, report) for node in others))
@@ -90,11 +90,11 @@ class ShardCheck:
         await asyncio.gather(*(self._start(node, raw.last_index) for node in self._nodes()))
         with contextlib.suppress(TimeoutError, Unavailable):  # Raft refuses proposals during a leadership transfer
             async with asyncio.timeout(TRANSFER_SECONDS_MAX):
-                await self._host.until(lambda: not raw.status().transfer_target)
+                await self._multiraft.until(lambda: not raw.status().transfer_target)
         if self._may_propose():
             with contextlib.suppress(RaftError):
                 raw.propose_many([b""])
-                self._host.mark(self._replica)
+                self._multiraft.mark(self._replica)
                 return
         self._errors |= dict.fromkeys(self._nodes(), Unavailable("the shard is merging, overloaded or changing leader"))
 
@@ -144,7 +144,7 @@ class ShardCheck:
             return None
 
     def _result(self, member: Member) -> ReplicaHash:
-        address, error = self._host.environment.address_of(member.node), self._errors.get(member.node)
+        address, error = self._multiraft.environment.address_of(member.node), self._errors.get(member.node)
         progress = self._progress[member.node] if error is None else HashProgress()
         return ReplicaHash(
             node=member.node if address is None else address.name,

@@ -20,8 +20,8 @@ from kvstore.server.admin.consistency.schedule import Schedule
 from kvstore.server.admin.peers import calls
 from kvstore.server.admin.peers.peer_api import PeerClient
 from kvstore.server.admin.peers.rpc import AdminCall, Dispatcher
-from kvstore.server.multiraft.driver import HostDriver
-from kvstore.server.multiraft.hashes import HashProgress, HostHashes, Position
+from kvstore.server.multiraft.driver import MultiRaft
+from kvstore.server.multiraft.hashes import HashJobs, HashProgress, Position
 from kvstore.server.replica.state_hash import SCHEME
 
 logger = logging.getLogger(__name__)
@@ -31,18 +31,18 @@ PAUSE_SECONDS = 0.1  # between two background checks
 
 
 class ConsistencyAdmin:
-    def __init__(self, host: HostDriver, peers: PeerClient, at_leader: Send[int]) -> None:
-        self._host = host
-        self._environment = host.environment
+    def __init__(self, multiraft: MultiRaft, peers: PeerClient, at_leader: Send[int]) -> None:
+        self._multiraft = multiraft
+        self._environment = multiraft.environment
         self._peers = peers
         self._at_leader = at_leader
-        self._hashes = HostHashes(host)
-        self._interval = host.environment.config.consistency_check_seconds
+        self._hashes = HashJobs(multiraft)
+        self._interval = multiraft.environment.config.consistency_check_seconds
         self._schedule = Schedule(self._interval)
         self._findings: dict[int, ConsistencyReport] = {}
         self._checking = asyncio.Lock()
         self._ids = count()
-        self.rebuilds = RebuildChecks(host, at_leader, self._call)
+        self.rebuilds = RebuildChecks(multiraft, at_leader, self._call)
         self.handlers = [
             *self.rebuilds.handlers,
             calls.check_consistency.handled_by(self._check_here),
@@ -51,11 +51,11 @@ class ConsistencyAdmin:
             calls.hash_finish.handled_by(self._hash_finish),
         ]
         self._local = Dispatcher(self.handlers)
-        host.environment.metrics.add_gauge("kvstore_inconsistent_shards", lambda: {"": len(self.findings())})
+        multiraft.environment.metrics.add_gauge("kvstore_inconsistent_shards", lambda: {"": len(self.findings())})
 
     def findings(self) -> list[ConsistencyReport]:
         """The unresolved reports of shards that have a replica here."""
-        replicas = self._host.core.replicas
+        replicas = self._multiraft.core.replicas
         return [report for shard, report in self._findings.items() if shard in replicas]
 
     async def check(self, shard: int) -> ConsistencyReport:
@@ -69,14 +69,14 @@ class ConsistencyAdmin:
             await self._check_when_due()
 
     async def _check_when_due(self) -> None:
-        replicas = self._host.core.replicas
+        replicas = self._multiraft.core.replicas
         with contextlib.closing(self._hashes):
             while True:
                 await asyncio.sleep(min(SCAN_SECONDS, self._interval / 2 or SCAN_SECONDS))
                 self._findings = {shard: report for shard, report in self._findings.items() if shard in replicas}
                 due = self._schedule.due(replicas, self._now())
                 if self._interval:
-                    for shard in filter(self._host.leads, due):
+                    for shard in filter(self._multiraft.leads, due):
                         with contextlib.suppress(NotLeader, TimeoutError):  # the shard stays due
                             await self._check_here(shard=shard)
                         await asyncio.sleep(PAUSE_SECONDS)
@@ -89,7 +89,7 @@ class ConsistencyAdmin:
     async def _check_here(self, *, shard: int) -> ConsistencyReport:
         metrics = self._environment.metrics
         async with asyncio.timeout(calls.check_consistency.seconds), self._checking:
-            check = ShardCheck(self._host, shard, f"{self._environment.boot}.{next(self._ids)}", self._call)
+            check = ShardCheck(self._multiraft, shard, f"{self._environment.boot}.{next(self._ids)}", self._call)
             report = await check.run()
             metrics.consistency_checks += 1
             metrics.consistency_checks_incomplete += report["status"] == "incomplete"
@@ -103,7 +103,7 @@ class ConsistencyAdmin:
         if node == self._environment.node:
             return await self._local.run(call)
         peer = self._environment.address_of(node)
-        if peer is None or not self._host.core.liveness.is_alive(node):
+        if peer is None or not self._multiraft.core.liveness.is_alive(node):
             raise Unavailable("the node is unreachable")
         return await self._peers.admin(peer.address, call)
 
@@ -132,6 +132,6 @@ class ConsistencyAdmin:
             self._findings[shard] = report
         elif report["status"] == "consistent":
             self._findings.pop(shard, None)
-        replica = self._host.core.replicas.get(shard)
+        replica = self._multiraft.core.replicas.get(shard)
         minority = {one["replica_id"] for one in report["replicas"] if one["rebuild"]}
         self._hashes.finish(shard, check, rebuild=replica is not None and replica.replica_id in minority)

@@ -16,7 +16,7 @@ from kvstore.base.errors import Conflict, KVError
 from kvstore.server.admin.consistency.check import Send
 from kvstore.server.admin.peers import calls
 from kvstore.server.multiraft.damage.repair import ALLOWED_ELECTIONS
-from kvstore.server.multiraft.driver import HostDriver
+from kvstore.server.multiraft.driver import MultiRaft
 from kvstore.server.placement.execution.replica_change import ReplicaChange
 from kvstore.server.replica.replica import Replica
 from raft import ProgressState
@@ -28,8 +28,8 @@ RETRY_SECONDS_MAX = 10.0
 
 
 class RebuildChecks:
-    def __init__(self, host: HostDriver, at_leader: Send[int], at_node: Send[str]) -> None:
-        self._host = host
+    def __init__(self, multiraft: MultiRaft, at_leader: Send[int], at_node: Send[str]) -> None:
+        self._multiraft = multiraft
         self._at_leader = at_leader
         self._at_node = at_node
         self._waiting: dict[int, Replica] = {}
@@ -37,7 +37,7 @@ class RebuildChecks:
         self._verifying = asyncio.Lock()
         self._leaving: dict[tuple[int, int], int] = {}  # (group, replica id) -> until when it may still look active
         self.handlers = [calls.allow_rebuild.handled_by(self._decide), calls.has_damage.handled_by(self._has_damage)]
-        host.repairs.ask_leader = self._ask
+        multiraft.repairs.ask_leader = self._ask
 
     def _ask(self, replica: Replica) -> None:
         self._waiting[replica.group] = replica
@@ -64,28 +64,28 @@ class RebuildChecks:
             logger.info("group %d: the leader has not allowed the rebuild: %s", replica.group, error.message)
             return False
         if reply.allowed:
-            self._host.repairs.on_allowed(replica)
+            self._multiraft.repairs.on_allowed(replica)
         return reply.allowed
 
     async def _has_damage(self, *, shard: int) -> calls.Damage:
-        replica = self._host.core.replicas.get(shard)
+        replica = self._multiraft.core.replicas.get(shard)
         return calls.Damage(replica is not None and replica.has_damage)
 
     # -- on the leader ----------------------------------------------------------------------------------------------
 
     async def _decide(self, *, shard: int, replica: int) -> calls.Rebuild:
-        host = self._host
+        multiraft = self._multiraft
         async with self._verifying:
-            leader = host.led(shard)
+            leader = multiraft.led(shard)
             if leader.raw.voter_peers == [replica]:
                 await self._remove(leader, replica)
                 return calls.Rebuild(allowed=False)
             if replica == leader.replica_id or not self._may_spare(leader, replica):
                 return calls.Rebuild(allowed=False)
-            intact = await host.snapshots.verify(leader)  # this may take minutes
-            if not (intact and host.led(shard) is leader and self._may_spare(leader, replica)):
+            intact = await multiraft.snapshots.verify(leader)  # this may take minutes
+            if not (intact and multiraft.led(shard) is leader and self._may_spare(leader, replica)):
                 return calls.Rebuild(allowed=False)
-            environment = host.environment
+            environment = multiraft.environment
             hold_ms = 2 * ALLOWED_ELECTIONS * environment.config.election_ms
             self._leaving[shard, replica] = environment.clock.boot_ms() + hold_ms
             return calls.Rebuild(allowed=True)
@@ -93,7 +93,7 @@ class RebuildChecks:
     async def check_split(self, shard: int) -> None:
         """Raise Conflict if the majority depends on a damaged replica. A witness would not apply the split, and the new
         shard would lack its vote."""
-        leader, environment = self._host.led(shard), self._host.environment
+        leader, environment = self._multiraft.led(shard), self._multiraft.environment
         for peer in [peer for peer in leader.raw.voter_peers if not self._may_spare(leader, peer)]:
             node = leader.node_of.get(peer, "")
             try:
@@ -108,19 +108,19 @@ class RebuildChecks:
 
     async def _may_spare_soon(self, shard: int, replica: int) -> bool:
         """A new leader has heard from only some voters, so the others get an election timeout to answer."""
-        host = self._host
+        multiraft = self._multiraft
         try:
-            async with asyncio.timeout(host.environment.config.election_ms / 1_000):
-                await host.until(lambda: self._may_spare(host.led(shard), replica))
+            async with asyncio.timeout(multiraft.environment.config.election_ms / 1_000):
+                await multiraft.until(lambda: self._may_spare(multiraft.led(shard), replica))
         except TimeoutError:
             return False
         return True
 
     def _may_spare(self, leader: Replica, replica: int) -> bool:
         """Whether the other voters are a majority that follows the log."""
-        now_ms = self._host.environment.clock.boot_ms()
+        now_ms = self._multiraft.environment.clock.boot_ms()
         self._leaving = {one: until_ms for one, until_ms in self._leaving.items() if until_ms > now_ms}
-        absent = {replica, *self._host.core.hibernation.absent(leader)}
+        absent = {replica, *self._multiraft.core.hibernation.absent(leader)}
         for peer, progress in leader.raw.status().progress.items():
             follows = progress.is_active and progress.state == ProgressState.REPLICATE
             if peer != leader.replica_id and (not follows or (leader.group, peer) in self._leaving):
@@ -130,7 +130,7 @@ class RebuildChecks:
     async def _remove(self, leader: Replica, replica: int) -> None:
         assert leader.state is not None
         change = ReplicaChange(
-            self._host, leader.group, timeout_seconds=calls.CHANGE_SECONDS_MAX, conf=leader.state.descriptor.conf
+            self._multiraft, leader.group, timeout_seconds=calls.CHANGE_SECONDS_MAX, conf=leader.state.descriptor.conf
         )
         with contextlib.suppress(TimeoutError):  # the replica asks again
             await change.remove(leader.node_of[replica])

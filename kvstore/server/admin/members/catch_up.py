@@ -18,7 +18,7 @@ from kvstore.base.errors import KVError, Unavailable
 from kvstore.server.admin.peers import calls
 from kvstore.server.admin.peers.peer_api import PeerClient
 from kvstore.server.meta.member_status import Gossip
-from kvstore.server.multiraft.driver import HostDriver
+from kvstore.server.multiraft.driver import MultiRaft
 
 WAIT_SECONDS = 1.0
 APPLY_SECONDS = 0.5  # a follower may learn of a commit 0.2 s late (raft/deferral.py)
@@ -26,10 +26,10 @@ POLL_SECONDS = 0.05
 
 
 class CatchUp:
-    def __init__(self, host: HostDriver, peers: PeerClient, gossip: Gossip) -> None:
-        self._host = host
-        self._core = host.core
-        self._environment = host.environment
+    def __init__(self, multiraft: MultiRaft, peers: PeerClient, gossip: Gossip) -> None:
+        self._multiraft = multiraft
+        self._core = multiraft.core
+        self._environment = multiraft.environment
         self._peers = peers
         self._gossip = gossip
         self.handlers = [
@@ -59,7 +59,7 @@ class CatchUp:
         """The local replicas' shards that do not apply their logs up to these indexes within APPLY_SECONDS."""
         with suppress(TimeoutError):
             async with asyncio.timeout(APPLY_SECONDS * self._environment.config.timeout_scale):
-                await self._host.until(lambda: not self._core.short_of(indexes))
+                await self._multiraft.until(lambda: not self._core.short_of(indexes))
         return self._core.short_of(indexes)
 
     async def lagging(self) -> tuple[dict[str, set[int]], set[str]]:

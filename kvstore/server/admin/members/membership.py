@@ -33,7 +33,7 @@ from kvstore.server.meta.desired_state import draining_key, encode_setting, sett
 from kvstore.server.meta.member_status import Gossip, census, count_states
 from kvstore.server.meta.members import Member, MemberRecord, Records, encode_member, member_key, removed_key
 from kvstore.server.meta.settings import DEFAULTS
-from kvstore.server.multiraft.driver import HostDriver
+from kvstore.server.multiraft.driver import MultiRaft
 from kvstore.server.replica.environment import Environment
 from kvstore.server.router.router import ShardRouter
 from kvstore.server.transport.quiet_log import QuietLog
@@ -46,7 +46,7 @@ class MembershipAdmin:
 
     def __init__(
         self,
-        host: HostDriver,
+        multiraft: MultiRaft,
         environment: Environment,
         router: ShardRouter,
         peers: PeerClient,
@@ -58,7 +58,7 @@ class MembershipAdmin:
         cluster: str,
         founders: Founders,
     ) -> None:
-        self._host = host
+        self._multiraft = multiraft
         self._environment = environment
         self._router = router
         self._peers = peers
@@ -72,7 +72,7 @@ class MembershipAdmin:
         self._fetched: Records | None = None  # last copy fetched from a node with a meta replica
         self.etcd_urls: dict[str, list[str]] = {}  # of this node, for its record
         self.replacement = ReplacementAdmin(
-            host,
+            multiraft,
             router,
             peers,
             node=node,
@@ -83,7 +83,7 @@ class MembershipAdmin:
             removing=self._removing,
             join=self._join_here,
         )
-        self._removal = RemovalCheck(host, router, peers)
+        self._removal = RemovalCheck(multiraft, router, peers)
         self.handlers = [
             *self.replacement.handlers,
             *self._removal.handlers,
@@ -126,7 +126,7 @@ class MembershipAdmin:
         for node_id, place in self._environment.addresses.items():  # founders that gossip has not seen yet
             if node == place.name:
                 return node_id
-        for replica in self._host.core.replicas.values():
+        for replica in self._multiraft.core.replicas.values():
             if replica.state is not None and replica.state.descriptor.replica_on(node) is not None:
                 return node
         raise self._router.keyspaces.absent(f"there is no member {node}")

@@ -18,14 +18,14 @@ from kvstore.base.shards import ReplicaRole, loses_majority
 from kvstore.server.admin.peers import calls
 from kvstore.server.admin.peers.peer_api import PeerClient
 from kvstore.server.meta.members import MemberRecord
-from kvstore.server.multiraft.driver import HostDriver
+from kvstore.server.multiraft.driver import MultiRaft
 from kvstore.server.recovery.findings import listing
 from kvstore.server.router.router import ShardRouter
 
 
 class RemovalCheck:
-    def __init__(self, host: HostDriver, router: ShardRouter, peers: PeerClient) -> None:
-        self._host = host
+    def __init__(self, multiraft: MultiRaft, router: ShardRouter, peers: PeerClient) -> None:
+        self._multiraft = multiraft
         self._router = router
         self._peers = peers
         self.handlers = [calls.verify_copy.handled_by(self._verify_here)]
@@ -71,15 +71,15 @@ class RemovalCheck:
         )
 
     async def _verify_at(self, member: documents.Member, shard: int) -> calls.Verified:
-        if member["node_id"] == self._host.environment.node:
+        if member["node_id"] == self._multiraft.environment.node:
             return await self._verify_here(node=member["node_id"], shard=shard)
         return await self._peers.admin(member["address"], calls.verify_copy(node=member["node_id"], shard=shard))
 
     async def _verify_here(self, *, node: str, shard: int) -> calls.Verified:
-        replica = self._host.core.replicas.get(shard)
-        if node != self._host.environment.node or replica is None:
+        replica = self._multiraft.core.replicas.get(shard)
+        if node != self._multiraft.environment.node or replica is None:
             raise Unavailable("it has no replica")
-        if not (replica.failed or replica.healing.damaged) and await self._host.snapshots.verify(replica):
+        if not (replica.failed or replica.healing.damaged) and await self._multiraft.snapshots.verify(replica):
             return calls.Verified(intact=True)
         if replica.has_damage or replica.healing.damaged:
             return calls.Verified(intact=False)

@@ -28,7 +28,7 @@ from kvstore.server.meta.desired_state import draining_key
 from kvstore.server.meta.member_status import Gossip
 from kvstore.server.meta.members import Member, MemberRecord, Records, encode_member, member_key, removed_key
 from kvstore.server.meta.replacement import ReplacementAnswer
-from kvstore.server.multiraft.driver import HostDriver
+from kvstore.server.multiraft.driver import MultiRaft
 from kvstore.server.placement.driver import WARMING_UP
 from kvstore.server.placement.model.safety import has_quorum, is_restored, unreported_keyspace
 from kvstore.server.placement.reports import report_shard
@@ -45,7 +45,7 @@ SPARED_MS = 30_000  # by then, a member that was allowed to stop shows as down
 class ReplacementAdmin:
     def __init__(
         self,
-        host: HostDriver,
+        multiraft: MultiRaft,
         router: ShardRouter,
         peers: PeerClient,
         *,
@@ -58,8 +58,8 @@ class ReplacementAdmin:
         join: Callable[..., Awaitable[calls.Admitted]],
     ) -> None:
         """`removing` is held during every removal of a member. `join` admits a node here, on the meta leader."""
-        self._host = host
-        self._environment = host.environment
+        self._multiraft = multiraft
+        self._environment = multiraft.environment
         self._router = router
         self._peers = peers
         self._node = node
@@ -91,7 +91,7 @@ class ReplacementAdmin:
         return sorted(node for node in self._asked_ms if not self._is_connected(node))
 
     def _is_connected(self, node: str) -> bool:
-        return node == self._environment.node or self._host.core.liveness.is_alive(node)
+        return node == self._environment.node or self._multiraft.core.liveness.is_alive(node)
 
     async def _admit(self, *, cluster: str, former: str, member: MemberRecord, dry_run: bool) -> ReplacementAnswer:
         self._check_cluster(cluster)

@@ -28,7 +28,7 @@ from kvstore.server.admin.peers.peer_api import PeerClient
 from kvstore.server.config.security import security_warnings
 from kvstore.server.gossip.member import INCARNATIONS_PER_BOOT
 from kvstore.server.meta.member_status import Gossip
-from kvstore.server.multiraft.driver import HostDriver
+from kvstore.server.multiraft.driver import MultiRaft
 from kvstore.server.placement.service import PlacementService
 from kvstore.server.replica.environment import Environment
 from kvstore.server.router.router import ShardRouter
@@ -92,10 +92,10 @@ class Tally:
         self.writes = 0
         self._seen: dict[int, tuple[int, int, int]] = {}  # shard -> (term, operations read, writes)
 
-    def look(self, host: HostDriver) -> tuple[int, int]:
+    def look(self, multiraft: MultiRaft) -> tuple[int, int]:
         """Update the totals. Returns the numbers of leaders and of replicas on this node."""
         before, self._seen = self._seen, {}
-        replicas = host.core.replicas
+        replicas = multiraft.core.replicas
         for group, replica in replicas.items():
             state = replica.state
             if state is None or not replica.is_leader:
@@ -114,7 +114,7 @@ class Observation:
 
     def __init__(
         self,
-        host: HostDriver,
+        multiraft: MultiRaft,
         environment: Environment,
         router: ShardRouter,
         peers: PeerClient,
@@ -127,7 +127,7 @@ class Observation:
         started_ms: int,
     ) -> None:
         """`replacing`: the ids of the members that are asking to be replaced. `started_ms`: on the boot clock."""
-        self._host = host
+        self._multiraft = multiraft
         self._environment = environment
         self._router = router
         self._peers = peers
@@ -155,7 +155,7 @@ class Observation:
             while True:
                 self.look()
                 self.health.sample()
-                self._host.lag.look()
+                self._multiraft.lag.look()
                 await asyncio.sleep(LOOK_SECONDS)
         finally:
             self._census.cancel()
@@ -192,7 +192,7 @@ class Observation:
 
     async def _fetch_census(self) -> documents.Census:
         """Waits long for a slow leader, but not for the election of a missing one."""
-        if not self._host.leads(META_SHARD) and (address := self._node.leader_address(META_SHARD)):
+        if not self._multiraft.leads(META_SHARD) and (address := self._node.leader_address(META_SHARD)):
             with suppress(NotLeader):
                 return await self._peers.admin(address, calls.census())
         return await self._node.at_leader(META_SHARD, calls.census(), seconds=LEADER_SECONDS_MAX)
@@ -236,7 +236,7 @@ class Observation:
 
     async def _pulse_here(self) -> documents.Pulse:
         environment, metrics = self._environment, self._environment.metrics
-        leaders, replicas = self._tally.look(self._host)
+        leaders, replicas = self._tally.look(self._multiraft)
         now_ms = environment.clock.boot_ms()
         return {
             "boot": environment.boot,
@@ -255,15 +255,17 @@ class Observation:
             "fsync": list(metrics.fsync_seconds.counts),
             "stall": list(metrics.loop_stall_seconds.counts),
             "bounds": list(metrics.commit_seconds.bounds),
-            "failed": [one.group for one in self._host.core.replicas.values() if one.failed][:LISTED_MAX],
-            "damaged": [one.group for one in self._host.core.replicas.values() if one.healing.damaged][:LISTED_MAX],
-            "not_following": self._host.lag.shards_not_following(),
+            "failed": [one.group for one in self._multiraft.core.replicas.values() if one.failed][:LISTED_MAX],
+            "damaged": [one.group for one in self._multiraft.core.replicas.values() if one.healing.damaged][
+                :LISTED_MAX
+            ],
+            "not_following": self._multiraft.lag.shards_not_following(),
             "disk_full": environment.disk_full,
             "space": environment.disk_space.describe(),
             "disk_slow": environment.health.record.is_stalled,
             "health": state_of(environment.health.record),
-            "unheard": self._host.core.unheard_peers()[:PULSES_MAX],
-            "stopping": self._host.health.is_stopping,
+            "unheard": self._multiraft.core.unheard_peers()[:PULSES_MAX],
+            "stopping": self._multiraft.health.is_stopping,
             "defragmenting": self._is_defragmenting(),
             "replacing": self._replacing(),
             "disk": self.disk.summary(),

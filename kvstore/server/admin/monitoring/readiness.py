@@ -15,7 +15,7 @@ from kvstore.base import documents
 from kvstore.base.errors import KVError, Unavailable
 from kvstore.base.shards import ReplicaRole, Route
 from kvstore.server.admin.members.catch_up import CatchUp
-from kvstore.server.multiraft.driver import HostDriver
+from kvstore.server.multiraft.driver import MultiRaft
 from kvstore.server.router.router import ShardRouter
 from kvstore.wire.stream import LINEARIZABLE, Read
 
@@ -25,9 +25,9 @@ USEFUL_ATTEMPTS, USEFUL_TIMEOUT_MS = 3, 800  # together within a probe's 3 s
 
 
 class Readiness:
-    def __init__(self, host: HostDriver, router: ShardRouter, catch_up: CatchUp) -> None:
-        self._core = host.core
-        self._environment = host.environment
+    def __init__(self, multiraft: MultiRaft, router: ShardRouter, catch_up: CatchUp) -> None:
+        self._core = multiraft.core
+        self._environment = multiraft.environment
         self._router = router
         self._catch_up = catch_up
         self._has_caught_up = False

@@ -15,7 +15,7 @@ from kvstore.server.admin.monitoring.health import Health, state_of
 from kvstore.server.admin.placement import PlacementAdmin
 from kvstore.server.config.security import security_status
 from kvstore.server.meta.member_status import Gossip
-from kvstore.server.multiraft.driver import HostDriver
+from kvstore.server.multiraft.driver import MultiRaft
 from kvstore.server.multiraft.store_time import time_offsets
 from kvstore.server.placement.large_groups import LargeGroup
 from kvstore.server.recovery.findings import OpenReports
@@ -29,7 +29,7 @@ class NodeStatus:
 
     def __init__(
         self,
-        host: HostDriver,
+        multiraft: MultiRaft,
         environment: Environment,
         router: ShardRouter,
         *,
@@ -41,7 +41,7 @@ class NodeStatus:
         cluster: str,
         started_ms: int,
     ) -> None:
-        self._host = host
+        self._multiraft = multiraft
         self._environment = environment
         self._router = router
         self._gossip = gossip
@@ -55,7 +55,7 @@ class NodeStatus:
 
     def status(self) -> documents.Status:
         environment, trust = self._environment, self._environment.trust()
-        offsets = time_offsets(self._host.core)
+        offsets = time_offsets(self._multiraft.core)
         return {
             "name": environment.config.name,
             "node_id": environment.node,
@@ -73,7 +73,7 @@ class NodeStatus:
             "disk_slow": environment.health.record.is_stalled,
             "disk": self._disk.describe(),
             "health": {**state_of(environment.health.record), **self._health.describe()},
-            "isolated": 0 < len(self._host.core.peer_set.current) == len(self._host.core.unheard_peers()),
+            "isolated": 0 < len(self._multiraft.core.peer_set.current) == len(self._multiraft.core.unheard_peers()),
             "store_time": {"ahead_ms": offsets.ahead_ms, "behind_ms": offsets.behind_ms},
             "memory": environment.memory.describe(),
             "log": documents.checked(environment.log_store.sizes(), documents.FileSizes),
@@ -81,7 +81,7 @@ class NodeStatus:
             "inconsistent_shards": self._consistency.findings(),
             "incomplete_keyspaces": self._incomplete_keyspaces(),
             "recovery_reports": self._recovery_reports.summaries(),
-            "shards": [self._replica_status(replica) for replica in self._host.core.replicas.values()],
+            "shards": [self._replica_status(replica) for replica in self._multiraft.core.replicas.values()],
         }
 
     def _incomplete_keyspaces(self) -> list[str]:
@@ -94,7 +94,7 @@ class NodeStatus:
     def _replica_status(self, replica: Replica) -> documents.ReplicaStatus:
         raw = replica.raw
         leader = self._environment.address_of(replica.leader_node)
-        not_following = self._host.lag.not_following(replica)
+        not_following = self._multiraft.lag.not_following(replica)
         status: documents.ReplicaStatus = {
             "id": replica.group,
             "replica_id": replica.replica_id,
@@ -113,14 +113,16 @@ class NodeStatus:
             "following": replica.replica_id not in not_following,
         }
         if replica.is_leader:
-            status["peers"] = self._host.lag.peers(replica, not_following)
+            status["peers"] = self._multiraft.lag.peers(replica, not_following)
         elif replica.removed or self._router.route_of(replica.group) is None:
             status["retired"] = True
         return status
 
     def shards(self) -> list[documents.Shard]:
         return [
-            self._shard(replica) for _, replica in sorted(self._host.core.replicas.items()) if replica.state is not None
+            self._shard(replica)
+            for _, replica in sorted(self._multiraft.core.replicas.items())
+            if replica.state is not None
         ]
 
     def _shard(self, replica: Replica) -> documents.Shard:

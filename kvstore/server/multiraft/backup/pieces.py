@@ -31,7 +31,7 @@ from kvstore.base.limits import MIB
 from kvstore.base.shards import ShardDescriptor, keyspace_prefix, keyspace_range
 from kvstore.server.multiraft.backup.increment_source import IncrementSource
 from kvstore.server.multiraft.backup.piece_source import PieceSource
-from kvstore.server.multiraft.driver import HostDriver
+from kvstore.server.multiraft.driver import MultiRaft
 from kvstore.server.replica.direct_reads import reading
 from kvstore.server.replica.replica import Replica
 from kvstore.server.replica.requests import ReadRequest, ReplyTo
@@ -119,9 +119,9 @@ class ShardBackup:
 class ShardBackups:
     """The open shard backups of one node."""
 
-    def __init__(self, host: HostDriver) -> None:
-        self._host = host
-        self.environment = host.environment
+    def __init__(self, multiraft: MultiRaft) -> None:
+        self._multiraft = multiraft
+        self.environment = multiraft.environment
         self._open = Pool(OPEN_MAX)
         self._opened_at: dict[ShardBackup, int] = {}  # the size of the state file when each reader began
 
@@ -171,7 +171,7 @@ class ShardBackups:
         """Take a slot, which the block keeps unless it fails, and yield the replica and its `_barrier`."""
         replica, keyspace = self._replica(shard)
         # The damage may lie in history, and the other replicas may be damaged too. So a full backup gets one attempt.
-        is_spent = is_increment or self._host.repairs.has_failed_backup(replica)
+        is_spent = is_increment or self._multiraft.repairs.has_failed_backup(replica)
         if replica.has_damage and is_spent and not replica.is_only_voter:
             raise ReplicaStopped("the replica is damaged")
         if not self._open.allows(keyspace):
@@ -194,11 +194,11 @@ class ShardBackups:
         if self._lives(replica):
             replica.report_damage(error)
             if is_full:
-                self._host.repairs.on_backup_failed(replica)
+                self._multiraft.repairs.on_backup_failed(replica)
 
     def _replica(self, shard: int) -> tuple[Replica, int]:
         """The local replica and its keyspace."""
-        replica = self._host.core.replicas.get(shard)
+        replica = self._multiraft.core.replicas.get(shard)
         if replica is None or replica.state is None:
             raise NotFound(f"this node has no replica of shard {shard}")
         if replica.state.descriptor.keyspace == SYSTEM_KEYSPACE:
@@ -206,7 +206,7 @@ class ShardBackups:
         return replica, replica.state.descriptor.keyspace
 
     def _lives(self, replica: Replica) -> bool:
-        return self._host.core.replicas.get(replica.group) is replica and not replica.failed
+        return self._multiraft.core.replicas.get(replica.group) is replica and not replica.failed
 
     async def _barrier(self, replica: Replica) -> int:
         """Wait until everything committed before this call is applied, and return the applied index."""
@@ -229,7 +229,7 @@ class ShardBackups:
                 raise Overloaded("too many reads are queued for this shard")
             return request
 
-        answer = await self._host.answer_of(replica, stage)
+        answer = await self._multiraft.answer_of(replica, stage)
         if isinstance(answer, Refused):
             if answer.code == Code.NOT_LEADER:  # a follower can serve a backup, but needs a known leader
                 raise Unavailable(f"the replica could not get a read index from the leader: {answer.message}")
@@ -246,7 +246,7 @@ class ShardBackups:
 
         try:
             async with asyncio.timeout(DELETION_SECONDS_MAX):
-                await self._host.until(is_readable)
+                await self._multiraft.until(is_readable)
         except TimeoutError:
             if store.is_rewriting:
                 raise Unavailable("this node is defragmenting its state file") from None
@@ -260,7 +260,7 @@ class ShardBackups:
                 raise Unavailable("the replica was stopped, removed or replaced during the backup")
             one = self._open_at(replica, barrier, start, end)
             if one is None:
-                self._host.environment.flush_wanted |= not _is_deleting(replica)
+                self._multiraft.environment.flush_wanted |= not _is_deleting(replica)
                 return False
             opened.append(one)
             return True
@@ -268,14 +268,14 @@ class ShardBackups:
         await self._until_readable(replica)
         try:
             async with asyncio.timeout(FLUSH_SECONDS_MAX):
-                await self._host.until(reached)
+                await self._multiraft.until(reached)
         except TimeoutError:
             raise Unavailable(f"the shard was not flushed within {FLUSH_SECONDS_MAX:g} s; check disk latency") from None
         return opened[0]
 
     def _open_at(self, replica: Replica, barrier: int, start: bytes, end: bytes) -> PieceSource | None:
         """Return None if `barrier` or a large delete is partly flushed, or a flush is completing. Raises StaleRoute."""
-        store = self._host.environment.state_store
+        store = self._multiraft.environment.state_store
         image = store.shards().get(replica.group)
         if image is None or image.applied_index < barrier:
             return None

@@ -16,7 +16,7 @@ from dataclasses import dataclass
 from kvstore.base.damage import LOG_FILE, NO_SHARD, STATE_FILE, Finding, Repair
 from kvstore.base.damage_text import repair_text
 from kvstore.base.errors import DamagedRecord
-from kvstore.server.multiraft.core import HostCore
+from kvstore.server.multiraft.core import MultiRaftCore
 from kvstore.server.multiraft.lifecycle import Lifecycle
 from kvstore.server.replica.condition import Condition, Event
 from kvstore.server.replica.replica import Replica
@@ -46,7 +46,7 @@ class _Case:
 class Repairs:
     """One per node."""
 
-    def __init__(self, core: HostCore, lifecycle: Lifecycle, on_fatal: Callable[[BaseException], None]) -> None:
+    def __init__(self, core: MultiRaftCore, lifecycle: Lifecycle, on_fatal: Callable[[BaseException], None]) -> None:
         self._core = core
         self._lifecycle = lifecycle
         self._environment = core.environment

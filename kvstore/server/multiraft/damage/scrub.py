@@ -16,7 +16,7 @@ from functools import partial
 
 from kvstore.base.limits import KIB
 from kvstore.server.multiraft.damage.damaged_names import DamagedNames
-from kvstore.server.multiraft.driver import HostDriver
+from kvstore.server.multiraft.driver import MultiRaft
 from kvstore.server.replica.replica import Replica
 from kvstore.storage.errors import FileDamaged
 from kvstore.storage.inspection import Inspection, Inspections
@@ -41,13 +41,13 @@ class _Interrupted(Exception):
 
 
 class Scrubber:
-    """One per node. Make it before the host starts. `run` ends with FileDamaged if a file has to be written again."""
+    """One per node. Make it before MultiRaft starts. `run` ends with FileDamaged if a file has to be written again."""
 
-    def __init__(self, host: HostDriver, log: EnvLogStore, state: EnvStateStore, *, suspect: bool) -> None:
-        self._environment = host.environment
-        self._health = host.environment.disk_health
-        self._replicas = host.core.replicas
-        self._repairs = host.repairs
+    def __init__(self, multiraft: MultiRaft, log: EnvLogStore, state: EnvStateStore, *, suspect: bool) -> None:
+        self._environment = multiraft.environment
+        self._health = multiraft.environment.disk_health
+        self._replicas = multiraft.core.replicas
+        self._repairs = multiraft.repairs
         self._log, self._state = log, state
         self._wanted = asyncio.Event()  # a pass that begins after this moment
         self._is_urgent = False  # the running pass holds rebuilds back

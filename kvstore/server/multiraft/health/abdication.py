@@ -11,7 +11,7 @@ Invariant: a transfer blocks writes, so the pause between a group's attempts gro
 from collections.abc import Collection, Iterator
 
 from kvstore.base.health import Ailment, Severity, Vitals, severity_of
-from kvstore.server.multiraft.core import HostCore
+from kvstore.server.multiraft.core import MultiRaftCore
 from kvstore.server.replica.replica import Replica
 
 PAUSE_MS_MIN = 2_000
@@ -24,7 +24,7 @@ _HEALTHY = Vitals()  # stands for a release that sends none
 class Abdication:
     """Call `mark` at every check of the node's health, after `hand_over`."""
 
-    def __init__(self, core: HostCore) -> None:
+    def __init__(self, core: MultiRaftCore) -> None:
         self._core = core
         self._marks: dict[int, tuple[int, int]] = {}  # by group: (term, last index) at the last check
         self._attempts: dict[int, tuple[int, int, int]] = {}  # by group: (term, pause, time of the next attempt)

@@ -38,7 +38,7 @@ class _Marks:
 
 class LagMonitor:
     def __init__(self, replicas: Mapping[int, Replica], environment: Environment) -> None:
-        """`replicas` is the host's table, by group."""
+        """`replicas` is the node's table, by group."""
         self._replicas = replicas
         self._environment = environment
         self._marks: dict[int, _Marks] = {}

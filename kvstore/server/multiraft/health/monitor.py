@@ -17,7 +17,7 @@ from msgspec.structs import replace
 
 from kvstore.base.damage import Repair
 from kvstore.base.health import NAMED_PEERS_MAX, STALLS, Ailment, HealthRecord, Reason, Severity, Vitals
-from kvstore.server.multiraft.core import HostCore
+from kvstore.server.multiraft.core import MultiRaftCore
 from kvstore.server.multiraft.flush import Flusher
 from kvstore.server.multiraft.health.abdication import SLOWER, Abdication
 from kvstore.server.multiraft.health.probation import PROBATION_MS_MIN, PeerAbsences, Probation
@@ -43,10 +43,10 @@ ROUND_TRIP_MS_MAX = 1_000  # of vitals whose clock is used; half of it bounds th
 
 
 class HealthMonitor:
-    """One per host. `send` passes vitals to a peer, and `on_change` runs when the record's severity has changed."""
+    """One per node. `send` passes vitals to a peer, and `on_change` runs when the record's severity has changed."""
 
     def __init__(
-        self, core: HostCore, flusher: Flusher, send: Callable[[str, Vitals], None], on_change: Callable[[], None]
+        self, core: MultiRaftCore, flusher: Flusher, send: Callable[[str, Vitals], None], on_change: Callable[[], None]
     ) -> None:
         self._core = core
         self._flusher = flusher

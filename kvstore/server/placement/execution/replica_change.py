@@ -15,7 +15,7 @@ from kvstore.base.errors import Conflict, NotFound, NotLeader, Unavailable
 from kvstore.base.health import Ailment
 from kvstore.base.shards import Replica as ReplicaPlace
 from kvstore.base.shards import ReplicaRole, ShardDescriptor
-from kvstore.server.multiraft.driver import HostDriver
+from kvstore.server.multiraft.driver import MultiRaft
 from kvstore.server.replica.membership import ConfContext, encode_context, id_of_addition
 from kvstore.server.replica.replica import Replica
 from raft import ConfChange, ConfChangeKind, ConfChangeSingle, ConfTransition, ProgressState, RaftError
@@ -28,9 +28,9 @@ CATCH_UP_ENTRIES = 64  # a learner within this distance of the commit index has 
 class ReplicaChange:
     """Adds or removes a replica. Methods raise NotLeader as soon as this node loses the leadership."""
 
-    def __init__(self, host: HostDriver, group: int, *, timeout_seconds: float, conf: int | None = None) -> None:
+    def __init__(self, multiraft: MultiRaft, group: int, *, timeout_seconds: float, conf: int | None = None) -> None:
         """`conf`: the membership epoch that the shard must have, or None for any."""
-        self._host = host
+        self._multiraft = multiraft
         self._group = group
         self._timeout = timeout_seconds
         self._conf = conf
@@ -45,7 +45,7 @@ class ReplicaChange:
                 return
             else:
                 replica_id = place.replica_id
-            await self._host.until(lambda: self._caught_up(replica_id))
+            await self._multiraft.until(lambda: self._caught_up(replica_id))
             await self._change(ConfChangeSingle(ConfChangeKind.ADD_VOTER, replica_id))
 
     async def add_learner(self, node: str) -> None:
@@ -66,7 +66,7 @@ class ReplicaChange:
                 self._hand_over()
             changes = []
             if place.role != ReplicaRole.VOTER:
-                await self._host.until(lambda: self._caught_up(place.replica_id))
+                await self._multiraft.until(lambda: self._caught_up(place.replica_id))
                 changes.append(ConfChangeSingle(ConfChangeKind.ADD_VOTER, place.replica_id))
             if gone is not None:
                 changes.append(ConfChangeSingle(ConfChangeKind.REMOVE, gone.replica_id))
@@ -82,7 +82,7 @@ class ReplicaChange:
             if place.replica_id == self._leader().replica_id:
                 self._hand_over()
             leader = await self._settled()
-            if place.role == ReplicaRole.VOTER and not await self._host.snapshots.verify(leader):
+            if place.role == ReplicaRole.VOTER and not await self._multiraft.snapshots.verify(leader):
                 raise Unavailable(
                     f"shard {self._group} keeps the replica, because the leader could not verify its own copy; "
                     "run `kvctl doctor`"
@@ -92,7 +92,7 @@ class ReplicaChange:
     def _hand_over(self) -> NoReturn:
         """Invariant: a node with damage never takes over. It would serve errors, and needs this copy for its rebuild.
         Nor does a replica that waits for a snapshot, because each failed attempt blocks writes."""
-        replica, peers = self._leader(), self._host.environment.health.peers
+        replica, peers = self._leader(), self._multiraft.environment.health.peers
         damaged = {node for node, vitals in peers.items() if Ailment.DAMAGE in vitals.ailments}
         unfit = {
             peer
@@ -105,7 +105,7 @@ class ReplicaChange:
                 "run `kvctl doctor`"
             )
         replica.transfer_away(but=unfit)
-        self._host.mark(replica)
+        self._multiraft.mark(replica)
         raise NotLeader("the replica to be removed is the leader and is transferring leadership; try again")
 
     async def _add_learner(self, node: str) -> int:
@@ -132,10 +132,10 @@ class ReplicaChange:
             _term, index = replica.raw.propose_conf_change(change)
         except RaftError as error:
             raise Unavailable(f"shard {self._group} cannot accept a membership change now: {error}") from None
-        self._host.mark(replica)
+        self._multiraft.mark(replica)
         summary = ", ".join(f"{one.kind.name} replica {one.replica_id}" for one in changes)
         logger.info("group %d: %s proposed at index %d", self._group, summary, index)
-        await self._host.until(lambda: self._leader().raw.applied >= index)
+        await self._multiraft.until(lambda: self._leader().raw.applied >= index)
         await self._settled()
         return index
 
@@ -151,7 +151,7 @@ class ReplicaChange:
                 raise Conflict(f"shard {self._group} is being merged into its left neighbour")
             return replica.leads is not None and not replica.raw.conf_state.voters_outgoing
 
-        await self._host.until(settled)
+        await self._multiraft.until(settled)
         return self._leader()
 
     def _caught_up(self, replica_id: int) -> bool:
@@ -161,11 +161,11 @@ class ReplicaChange:
         if progress is None:
             raise Conflict(f"the new replica of shard {self._group} was removed while catching up")
         # A joint change also needs a majority of the new voters, so promoting a dead learner could block it forever.
-        answers = progress.is_active and self._host.core.liveness.is_alive(replica.node_of.get(replica_id, ""))
+        answers = progress.is_active and self._multiraft.core.liveness.is_alive(replica.node_of.get(replica_id, ""))
         return answers and progress.match + CATCH_UP_ENTRIES >= replica.raw.commit and progress.match > 0
 
     def _leader(self) -> Replica:
-        return self._host.led(self._group)
+        return self._multiraft.led(self._group)
 
     def _descriptor_place(self, node: str) -> ReplicaPlace | None:
         return self._check_conf().replica_on(node)

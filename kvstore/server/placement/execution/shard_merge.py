@@ -22,7 +22,7 @@ from typing import Protocol
 
 from kvstore.base.errors import ERRORS, Code, KVError, NotLeader, Timeout, Unavailable
 from kvstore.base.shards import ShardDescriptor
-from kvstore.server.multiraft.driver import HostDriver
+from kvstore.server.multiraft.driver import MultiRaft
 from kvstore.server.replica.merges import MergeStep
 from kvstore.server.replica.replica import Replica
 from kvstore.server.state.command import BarMerge, CommitMerge, PrepareMerge, RollbackMerge
@@ -54,9 +54,9 @@ class Neighbour(Protocol):
 class ShardMerge:
     """One merge. Methods raise NotLeader as soon as this node stops leading the source."""
 
-    def __init__(self, host: HostDriver, shard: int, neighbour: Neighbour, jitter: Callable[[], float]) -> None:
+    def __init__(self, multiraft: MultiRaft, shard: int, neighbour: Neighbour, jitter: Callable[[], float]) -> None:
         """`shard`: the source. `jitter` returns a factor between 0.5 and 1.5 for retry delays."""
-        self._host = host
+        self._multiraft = multiraft
         self._shard = shard
         self._neighbour = neighbour
         self._jitter = jitter
@@ -67,13 +67,13 @@ class ShardMerge:
         lagging = self._lagging(self._leader().raw.commit - LAG_ENTRIES_MAX, alive=True)
         if lagging:
             raise Unavailable(f"cannot merge shard {self._shard} while its replica on {lagging} is down or far behind")
-        await step(self._host, self._leader(), prepare)
+        await step(self._multiraft, self._leader(), prepare)
 
     async def _verify(self, target: int) -> None:
-        replicas = self._leader(), self._host.core.replicas.get(target)
+        replicas = self._leader(), self._multiraft.core.replicas.get(target)
         try:
             async with asyncio.timeout(VERIFY_SECONDS_MAX):
-                results = await asyncio.gather(*[self._host.snapshots.verify(one) for one in replicas if one])
+                results = await asyncio.gather(*[self._multiraft.snapshots.verify(one) for one in replicas if one])
         except TimeoutError:
             raise Unavailable(f"shards {target} and {self._shard} are still being read; try again") from None
         if results != [True, True]:
@@ -91,7 +91,7 @@ class ShardMerge:
             return False
         try:
             async with asyncio.timeout(HOLD_SECONDS_MAX):
-                await self._host.until(lambda: not self._lagging(merging.index))
+                await self._multiraft.until(lambda: not self._lagging(merging.index))
             commit = CommitMerge(
                 merging.target_version, merging.target_conf, source, index=merging.index, term=merging.term
             )
@@ -113,7 +113,7 @@ class ShardMerge:
 
     def _is_taken_in(self, source: ShardDescriptor) -> bool:
         """Whether a local replica has already absorbed the source."""
-        states = [replica.state for replica in self._host.core.replicas.values()]
+        states = [replica.state for replica in self._multiraft.core.replicas.values()]
         return any(state is not None and is_over(source, state.descriptor) for state in states)
 
     async def _call_off(self, merging: Merging, source: ShardDescriptor) -> bool:
@@ -122,7 +122,7 @@ class ShardMerge:
             try:
                 if await self._neighbour.bar(merging, source):
                     return True
-                await step(self._host, self._leader(), RollbackMerge(merging.index))
+                await step(self._multiraft, self._leader(), RollbackMerge(merging.index))
             except KVError as error:
                 state = self._leader().state
                 if state is not None and state.merging is None:
@@ -142,21 +142,21 @@ class ShardMerge:
             if replica_id == replica.replica_id:
                 holds = replica.raw.durable_index >= index
             else:
-                silent = alive and not self._host.core.liveness.is_alive(node)
+                silent = alive and not self._multiraft.core.liveness.is_alive(node)
                 holds = progress[replica_id].match >= index and not silent
             if not holds:
-                place = self._host.environment.address_of(node)
+                place = self._multiraft.environment.address_of(node)
                 return place.name if place is not None else f"replica {replica_id}"
         return ""
 
     def _leader(self) -> Replica:
-        return self._host.led(self._shard)
+        return self._multiraft.led(self._shard)
 
 
-async def step(host: HostDriver, replica: Replica, command: MergeStep) -> None:
+async def step(multiraft: MultiRaft, replica: Replica, command: MergeStep) -> None:
     """Propose the command and wait until it is applied. Raises Timeout if the outcome is unknown, or another KVError
     if it was refused."""
-    answer = await host.answer_of(
+    answer = await multiraft.answer_of(
         replica, lambda reply: replica.stage_admin(command, timeout_ms=STEP_TIMEOUT_MS, reply=reply)
     )
     if isinstance(answer, Results):
@@ -166,7 +166,7 @@ async def step(host: HostDriver, replica: Replica, command: MergeStep) -> None:
     raise ERRORS[Code(answer.code)](answer.message)
 
 
-async def bar(host: HostDriver, replica: Replica, merging: Merging, source: ShardDescriptor) -> bool:
+async def bar(multiraft: MultiRaft, replica: Replica, merging: Merging, source: ShardDescriptor) -> bool:
     """Apply an entry after which the merge cannot commit, on the leader of the shard with the target's start key.
 
     Returns True if the merge had already committed. Raises KVError while the outcome is uncertain.
@@ -174,7 +174,7 @@ async def bar(host: HostDriver, replica: Replica, merging: Merging, source: Shar
     is_target = replica.group == merging.target
     command = BarMerge(merging.target_version, merging.target_conf) if is_target else BarMerge(0, 0)
     try:
-        await step(host, replica, command)
+        await step(multiraft, replica, command)
     except KVError as error:
         # STALE_ROUTE means that the epoch had already changed at apply time, which fences the merge too.
         if error.code != Code.STALE_ROUTE:

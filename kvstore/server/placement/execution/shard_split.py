@@ -15,7 +15,7 @@ from kvstore.base.errors import ERRORS, Code, Conflict, Invalid, KVError, Timeou
 from kvstore.base.ids import SYSTEM_KEYSPACE
 from kvstore.base.limits import KEY_BYTES_MAX, KEYSPACE_PREFIX_BYTES
 from kvstore.base.shards import ShardDescriptor, keyspace_prefix
-from kvstore.server.multiraft.driver import HostDriver
+from kvstore.server.multiraft.driver import MultiRaft
 from kvstore.server.placement.execution.split_point import Cut, find_balance, find_middle, measure_left
 from kvstore.server.replica.direct_reads import reading
 from kvstore.server.replica.replica import Replica
@@ -41,9 +41,9 @@ class Done:
 class ShardSplit:
     """One split. Raises NotLeader as soon as this node loses the leadership."""
 
-    def __init__(self, host: HostDriver, shard: int, *, version: int | None = None) -> None:
+    def __init__(self, multiraft: MultiRaft, shard: int, *, version: int | None = None) -> None:
         """`version`: the version that the shard must have, or None for any."""
-        self._host = host
+        self._multiraft = multiraft
         self._shard = shard
         self._version = version
 
@@ -65,7 +65,7 @@ class ShardSplit:
         return Done(child, cut.key[KEYSPACE_PREFIX_BYTES:])
 
     async def _cut(self, descriptor: ShardDescriptor, key: bytes | None) -> Cut:
-        environment = self._host.environment
+        environment = self._multiraft.environment
         store, give_way = environment.state_store, environment.long_work.slices(SYSTEM_KEYSPACE).pause
         data_bytes = self._data_bytes()
         if key is None:
@@ -85,7 +85,7 @@ class ShardSplit:
 
     async def _command(self, split: Split) -> None:
         replica = self._leader()
-        answer = await self._host.answer_of(
+        answer = await self._multiraft.answer_of(
             replica, lambda reply: replica.stage_admin(split, timeout_ms=SPLIT_TIMEOUT_MS, reply=reply)
         )
         if isinstance(answer, Results):
@@ -102,17 +102,17 @@ class ShardSplit:
         """Wait briefly for the child's leader, so that the caller can use both halves. The split stands either way."""
 
         def led() -> bool:
-            replica = self._host.core.replicas.get(child)
+            replica = self._multiraft.core.replicas.get(child)
             return replica is None or replica.leads is not None or bool(replica.leader_node)
 
         try:
             async with asyncio.timeout(LED_SECONDS_MAX):
-                await self._host.until(led)
+                await self._multiraft.until(led)
         except TimeoutError, KVError:
             logger.warning("shard %d: child %d has no leader yet", self._shard, child)
 
     def _leader(self) -> Replica:
-        return self._host.led(self._shard)
+        return self._multiraft.led(self._shard)
 
     def _descriptor(self) -> ShardDescriptor:
         state = self._leader().state

@@ -15,7 +15,7 @@ from kvstore.base.limits import DEADLINE_MS_MAX, LONG_KEY_BYTES_MAX
 from kvstore.base.resume_token import origin_of
 from kvstore.base.tasks import Tasks
 from kvstore.operations import Delta, ReadChanges, Scan
-from kvstore.server.multiraft.driver import HostDriver
+from kvstore.server.multiraft.driver import MultiRaft
 from kvstore.server.replica.environment import Environment
 from kvstore.server.replica.requests import ReplyTo
 from kvstore.server.resources.long_work import finish
@@ -55,13 +55,13 @@ class NodeStopping(Unavailable):
 
 class WatchHub:
     def __init__(
-        self, host: HostDriver, environment: Environment, router: ShardRouter, gate: Gate, cluster: str
+        self, multiraft: MultiRaft, environment: Environment, router: ShardRouter, gate: Gate, cluster: str
     ) -> None:
         self._environment = environment
         self._router = router
         self._gate = gate
         self._cluster = cluster
-        self._tail = Tail(host, router, self._publish)
+        self._tail = Tail(multiraft, router, self._publish)
         self._tasks = Tasks(self._on_crash)
         self._keyspaces: dict[int, KeyspaceWatches] = {}
         self._watchers: dict[Watcher, KeyspaceWatches | None] = {}  # None until the keyspace is known

@@ -13,7 +13,7 @@ from kvstore.base.ids import SYSTEM_KEYSPACE
 from kvstore.base.position import Position
 from kvstore.base.shards import user_bounds
 from kvstore.operations import ChangePage, Delta, Failure, ReadChanges
-from kvstore.server.multiraft.driver import HostDriver
+from kvstore.server.multiraft.driver import MultiRaft
 from kvstore.server.replica.requests import ReplyTo, refusal
 from kvstore.server.router.router import ShardRouter
 from kvstore.server.service.watch.deltas import lowest, next_page
@@ -30,9 +30,9 @@ COMMIT_SECONDS = 0.002  # how long a commit index waits for an append to carry i
 
 
 class Tail:
-    def __init__(self, host: HostDriver, router: ShardRouter, publish: Callable[[int, list[Delta]], None]) -> None:
-        self.recent = Recent(host.environment.memory.recent_changes_bytes)
-        self._host = host
+    def __init__(self, multiraft: MultiRaft, router: ShardRouter, publish: Callable[[int, list[Delta]], None]) -> None:
+        self.recent = Recent(multiraft.environment.memory.recent_changes_bytes)
+        self._multiraft = multiraft
         self._router = router
         self._publish = publish
         self._loop = asyncio.get_running_loop()
@@ -64,7 +64,7 @@ class Tail:
         self.recent.trim(now)
         self._polled = {key: entry for key, entry in self._polled.items() if entry[1] > now}
         known, self._observed = self._observed, {}
-        for shard, replica in self._host.core.replicas.items():
+        for shard, replica in self._multiraft.core.replicas.items():
             if replica.state is not None and replica.state.observer is not None:
                 if (until := known.get(shard, now + OBSERVE_SECONDS)) > now:
                     self._observed[shard] = until
@@ -97,7 +97,7 @@ class Tail:
         for replica in map(self._router.replica, shards):
             if replica is not None and replica.is_leader and replica.raw.commit == replica.raw.last_index:
                 replica.raw.tell_commit()
-                self._host.mark(replica)
+                self._multiraft.mark(replica)
 
     # -- polls
 

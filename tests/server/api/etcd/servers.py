@@ -36,7 +36,7 @@ class EtcdCluster(ThreadedCluster):
         super().__init__(nodes, **{"etcd_listen": ("127.0.0.1:0",), **settings})
 
     def memory(self, name):
-        return self.nodes[name].host.environment.memory
+        return self.nodes[name].multiraft.environment.memory
 
     def hold_placement(self):
         """Stop rebalancing, and wait until each shard is on the three nodes that will keep it.
@@ -49,7 +49,7 @@ class EtcdCluster(ThreadedCluster):
         eventually(lambda: all(one["state"] != "running" for one in self._call(placement.operators())))
 
         def copies():
-            return Counter(group for node in self.nodes.values() for group in list(node.host.core.replicas))
+            return Counter(group for node in self.nodes.values() for group in list(node.multiraft.core.replicas))
 
         eventually(lambda: set(copies().values()) == {3})
 
@@ -60,7 +60,7 @@ class EtcdCluster(ThreadedCluster):
             positions = {
                 (group, replica.state.applied_index, replica.state.revision)
                 for node in self.nodes.values()
-                for group, replica in list(node.host.core.replicas.items())
+                for group, replica in list(node.multiraft.core.replicas.items())
                 if replica.state is not None
             }
             if len(positions) == len({group for group, _, _ in positions}):

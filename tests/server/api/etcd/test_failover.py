@@ -97,7 +97,7 @@ def holders(cluster, keyspace):
     replicas = {
         name: replica
         for name, node in cluster.nodes.items()
-        for replica in list(node.host.core.replicas.values())
+        for replica in list(node.multiraft.core.replicas.values())
         if replica.state is not None and replica.state.descriptor.keyspace == keyspace
     }
     return sorted(replicas, key=lambda name: not replicas[name].is_leader)

@@ -210,7 +210,7 @@ def test_a_node_whose_disk_stalls_is_not_healthy(monkeypatch):
     with ThreadedCluster(2, etcd_listen=("127.0.0.1:0",)) as cluster:
         stalled, other = cluster.etcd_address("n1"), cluster.etcd_address("n2")
         eventually(lambda: fetch(stalled, "/health")[0] == 200)
-        monitor = cluster.nodes["n1"].host.health
+        monitor = cluster.nodes["n1"].multiraft.health
         monkeypatch.setattr(monitor, "_slow_flush", lambda: "a flush waits")
         eventually(lambda: fetch(stalled, "/health")[1].get("reason") == "this node is unhealthy: a flush waits")
         assert (fetch(stalled, "/readyz")[0], fetch(stalled, "/livez")[0]) == (503, 200)

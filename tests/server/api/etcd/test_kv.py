@@ -127,9 +127,9 @@ def test_writes_survive_the_leader_and_serializable_reads_the_quorum():
 def test_followers_serve_frequent_gets_and_see_each_completed_put(etcd_cluster, etcd, prefix, monkeypatch):
     monkeypatch.setattr("kvstore.server.router.follower_reads.BUSY_MS", 60_000)
     for name, node in etcd_cluster.nodes.items():
-        served = node.host.environment.metrics.reads_linearizable
+        served = node.multiraft.environment.metrics.reads_linearizable
         with GrpcClient(etcd_cluster.etcd_address(name)) as reader:
             for _ in range(10):
                 revision = etcd.call("Put", key=prefix, value=b"v").header.revision
                 assert reader.call("Range", key=prefix).kvs[0].mod_revision == revision
-        assert node.host.environment.metrics.reads_linearizable > served
+        assert node.multiraft.environment.metrics.reads_linearizable > served

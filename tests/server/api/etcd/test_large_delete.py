@@ -39,7 +39,7 @@ def fill(client, prefix, lease=0):
 
 
 def states(cluster):
-    replicas = [one for node in cluster.nodes.values() for one in list(node.host.core.replicas.values())]
+    replicas = [one for node in cluster.nodes.values() for one in list(node.multiraft.core.replicas.values())]
     return [one.state for one in replicas if one.state and one.state.settings and one.state.settings.etcd]
 
 
@@ -151,7 +151,7 @@ def test_it_waits_for_room_in_the_memtable_and_completes_without_its_caller(etcd
     keys, revision = fill(etcd, prefix)
 
     def is_deleting(environment):
-        replicas = etcd_cluster.nodes[environment.config.name].host.core.replicas.values()
+        replicas = etcd_cluster.nodes[environment.config.name].multiraft.core.replicas.values()
         return any(one.state.deletion for one in replicas)
 
     with pytest.MonkeyPatch.context() as patch:

@@ -45,7 +45,7 @@ class Scene:
         return done.stdout
 
     def states(self):
-        replicas = [one for node in self.cluster.nodes.values() for one in list(node.host.core.replicas.values())]
+        replicas = [one for node in self.cluster.nodes.values() for one in list(node.multiraft.core.replicas.values())]
         return [one.state for one in replicas if one.state and one.state.settings and one.state.settings.etcd]
 
     def begin(self):
@@ -151,7 +151,7 @@ def test_requests_beyond_a_small_part_of_the_pool_are_refused_instead_of_waiting
     monkeypatch.setattr(lock_waits, "DELETE_WAITERS_DIVISOR", 1 << 40)
     monkeypatch.setattr(lock_waits, "LOCK_WAIT_MS", 60_000)
     deleting = scene.begin()
-    replicas = [one for node in scene.cluster.nodes.values() for one in list(node.host.core.replicas.values())]
+    replicas = [one for node in scene.cluster.nodes.values() for one in list(node.multiraft.core.replicas.values())]
     with SyncClient(scene.cluster.endpoints, keyspace="etcd") as kv:
         first = scene.pool.submit(kv.put, "k1", "waits")
         eventually(lambda: any(one.lock_waits.waiters for one in replicas))

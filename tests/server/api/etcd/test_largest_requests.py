@@ -173,10 +173,10 @@ def test_a_new_replica_gets_them_in_a_snapshot(cluster, ctl):
         client.call("Put", **LARGEST)
         client.call("Txn", **fullest_txn())
         (route,) = kv.routes()
-        installed = cluster.nodes["n4"].host.environment.metrics.snapshots_installed
+        installed = cluster.nodes["n4"].multiraft.environment.metrics.snapshots_installed
         ctl("settings", "set", "replication_factor/etcd=4")
-        eventually(lambda: cluster.nodes["n4"].host.environment.metrics.snapshots_installed > installed)
-        eventually(lambda: route.id in cluster.nodes["n4"].host.core.replicas)
+        eventually(lambda: cluster.nodes["n4"].multiraft.environment.metrics.snapshots_installed > installed)
+        eventually(lambda: route.id in cluster.nodes["n4"].multiraft.core.replicas)
         cluster.wait_agreed()
         with GrpcClient(cluster.etcd_address("n1")) as first:
             assert client.call("HashKV").hash == first.call("HashKV").hash

@@ -66,7 +66,7 @@ def replicas(cluster):
     return {
         name: replica.state
         for name, node in cluster.nodes.items()
-        for replica in list(node.host.core.replicas.values())
+        for replica in list(node.multiraft.core.replicas.values())
         if replica.state is not None and replica.state.descriptor.keyspace == number
     }
 

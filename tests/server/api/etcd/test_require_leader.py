@@ -46,7 +46,7 @@ def test_isolated_replicas_soon_know_no_leader(monkeypatch):
     async def scenario(world):
         await create_keyspace(world)
         nodes = [machine.node for machine in world.cluster.machines.values()]
-        views = [Availability(node.router, node.host.core.liveness.is_alive) for node in nodes]
+        views = [Availability(node.router, node.multiraft.core.liveness.is_alive) for node in nodes]
 
         async def leaders_after(seconds):
             await asyncio.sleep(seconds)
@@ -71,7 +71,7 @@ def test_a_replica_that_is_cut_off_has_a_leader_while_it_can_forward(monkeypatch
         await create_keyspace(world)
         cluster = world.cluster
         machine, end = cluster.machines["n3"], cluster.end_of("n3")
-        view = Availability(machine.node.router, machine.node.host.core.liveness.is_alive)
+        view = Availability(machine.node.router, machine.node.multiraft.core.liveness.is_alive)
         others = [one for one in cluster.ends() if one != end]
 
         async def answers(seconds):

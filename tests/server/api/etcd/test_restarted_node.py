@@ -66,7 +66,7 @@ def holders(cluster, keyspace):
     return {
         name
         for name, node in cluster.nodes.items()
-        for replica in list(node.host.core.replicas.values())
+        for replica in list(node.multiraft.core.replicas.values())
         if replica.state is not None and replica.state.descriptor.keyspace == keyspace
     }
 
@@ -76,7 +76,7 @@ def settle(cluster, size):
 
     def is_settled():
         nodes = cluster.nodes.values()
-        states = [one.state for node in nodes for one in list(node.host.core.replicas.values()) if one.state]
+        states = [one.state for node in nodes for one in list(node.multiraft.core.replicas.values()) if one.state]
         used = {node.admin.tenants.describe(2)["used_bytes"] for node in nodes}
         return used == {size} and not any(one.unflushed_bytes for one in states)
 

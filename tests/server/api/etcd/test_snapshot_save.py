@@ -126,10 +126,10 @@ def test_a_node_without_a_replica_saves_one_revision_across_changes(tmp_path):
             expected = contents(client)
             (shard,) = (
                 group
-                for group, replica in list(cluster.nodes["n1"].host.core.replicas.items())
+                for group, replica in list(cluster.nodes["n1"].multiraft.core.replicas.items())
                 if replica.state.settings and replica.state.settings.etcd
             )
-            assert shard not in cluster.nodes["n4"].host.core.replicas
+            assert shard not in cluster.nodes["n4"].multiraft.core.replicas
             with started(client) as (first, stream):
                 writer.call("Compact", revision=writer.call("DeleteRange", **ALL).header.revision)
                 cluster.kill(cluster.leader(shard))

@@ -59,7 +59,7 @@ def read_value(response):
 @pytest.mark.parametrize("kind", REQUESTS)
 def test_stalled_watchers_make_room(kind):
     with EtcdCluster(1, memory_bytes=BUDGET_BYTES_MIN) as cluster:
-        memory, metrics = cluster.memory("n1"), cluster.nodes["n1"].host.environment.metrics
+        memory, metrics = cluster.memory("n1"), cluster.nodes["n1"].multiraft.environment.metrics
         native, gateway = cluster.endpoints[0].removeprefix("http://"), cluster.etcd_address("n1")
         with GrpcClient(gateway) as etcd, contextlib.ExitStack() as stack:
             etcd.call("Put", key=b"ready")

@@ -34,7 +34,7 @@ def call_in(keyspace, timeout_ms=5_000):
 
 
 def metrics_of(world):
-    return world.cluster.machines["n1"].node.host.core.environment.metrics
+    return world.cluster.machines["n1"].node.multiraft.core.environment.metrics
 
 
 class Server:

@@ -1,4 +1,4 @@
-"""Request outcomes on simulated hosts under leader changes, resource limits and membership changes."""
+"""Request outcomes on simulated nodes under leader changes, resource limits and membership changes."""
 
 import asyncio
 import gc
@@ -121,7 +121,7 @@ async def test_every_request_is_answered_at_a_stop_and_later_ones_at_once() -> N
         proposed = old.put(b"k", b"v")
         await asyncio.sleep(0.1)
         staged, waiting = old.put(b"k", b"w"), old.get(b"k")
-        await old.host.close()
+        await old.multiraft.close()
         assert not refused(await proposed).definite
         assert refused(await staged).definite
         assert refused(await waiting).definite
@@ -268,7 +268,7 @@ def test_lease_reads_are_never_old(seed: int) -> None:
                     if not written and isinstance(await node.put(b"k", b"2", timeout_ms=100), Results):
                         written = True
                 await asyncio.sleep(0.002)
-                if written and not old.host.leads(SHARD):
+                if written and not old.multiraft.leads(SHARD):
                     break
             assert written
 
@@ -279,11 +279,11 @@ def test_lease_reads_are_never_old(seed: int) -> None:
 
 
 async def _remove(world: World, name: str) -> None:
-    await ReplicaChange((await world.leader()).host, SHARD, timeout_seconds=10).remove(world.nodes[name].node)
+    await ReplicaChange((await world.leader()).multiraft, SHARD, timeout_seconds=10).remove(world.nodes[name].node)
 
 
 async def _add(world: World, node: SimNode) -> None:
-    await ReplicaChange((await world.leader()).host, SHARD, timeout_seconds=10).add(node.node)
+    await ReplicaChange((await world.leader()).multiraft, SHARD, timeout_seconds=10).add(node.node)
 
 
 def _voters(node: SimNode) -> tuple[int, ...]:
@@ -300,17 +300,17 @@ async def test_removed_replica_is_destroyed_and_never_rises_again(monkeypatch: p
         await _remove(world, gone.name)
         await world.until(lambda: gone.replica.removed)
         await asyncio.sleep(2.0)  # its vote may still be needed if a member crashes now
-        assert SHARD in gone.host.core.replicas
+        assert SHARD in gone.multiraft.core.replicas
         monkeypatch.setattr(driver_module, "removal_linger_ms", lambda config: 0)  # flushes are an hour apart here
-        await world.until(lambda: SHARD not in gone.host.core.replicas)
-        assert gone.host.core.tombstones == {SHARD: replica_id}
+        await world.until(lambda: SHARD not in gone.multiraft.core.replicas)
+        assert gone.multiraft.core.tombstones == {SHARD: replica_id}
         await asyncio.sleep(0.1)
         assert SHARD not in gone.states.shards()
         await gone.crash()
         await gone.boot()
-        gone.host.lifecycle.admit(SHARD, replica_id)
+        gone.multiraft.lifecycle.admit(SHARD, replica_id)
         await asyncio.sleep(1.0)
-        assert SHARD not in gone.host.core.replicas
+        assert SHARD not in gone.multiraft.core.replicas
         await _add(world, gone)  # the node may rejoin as a new replica
         assert gone.replica.replica_id > replica_id
         assert gone.replica.replica_id in _voters(leader)
@@ -338,17 +338,17 @@ async def test_a_range_with_many_unflushed_keys_is_flushed_before_it_is_forgotte
         await world.until(lambda: _unflushed(gone) == 5)  # flushes are an hour apart here
         gone.environment.disk_full = disk_full
         forgotten: list[int] = []
-        destroy = gone.host.lifecycle.destroy
+        destroy = gone.multiraft.lifecycle.destroy
 
         def watched(replica: Replica) -> None:
             forgotten.append(_unflushed(gone))
             destroy(replica)
 
-        monkeypatch.setattr(gone.host.lifecycle, "destroy", watched)
+        monkeypatch.setattr(gone.multiraft.lifecycle, "destroy", watched)
         await _remove(world, gone.name)
         await world.until(lambda: gone.replica.removed)
         monkeypatch.setattr(driver_module, "removal_linger_ms", lambda config: 0)
-        await world.until(lambda: SHARD not in gone.host.core.replicas)
+        await world.until(lambda: SHARD not in gone.multiraft.core.replicas)
         assert forgotten == [5 if disk_full else 0]
 
 
@@ -368,7 +368,7 @@ async def test_a_replica_that_leaves_is_gone_without_the_collector() -> None:
         try:
             before = held()
             for left, node in enumerate((world.others(leader)[0], leader), 1):
-                node.host.lifecycle.destroy(node.replica)
+                node.multiraft.lifecycle.destroy(node.replica)
                 await asyncio.sleep(1.0)
                 assert held() == before - 3 * left
         finally:
@@ -384,7 +384,7 @@ async def test_two_additions_to_a_node_are_one(monkeypatch: pytest.MonkeyPatch) 
     """
     async with World(nodes=3, spare=1) as world:
         leader, new = await world.leader(), world.nodes["d"]
-        first, second = [ReplicaChange(leader.host, SHARD, timeout_seconds=10) for _ in range(2)]
+        first, second = [ReplicaChange(leader.multiraft, SHARD, timeout_seconds=10) for _ in range(2)]
         settled = second._settled
 
         async def once_the_first_is_done() -> Replica:
@@ -406,20 +406,20 @@ async def test_a_learner_whose_node_is_gone_gets_no_vote() -> None:
     """
     async with World(nodes=1, spare=1) as world:
         leader, new = await world.leader(), world.nodes["b"]
-        await ReplicaChange(leader.host, SHARD, timeout_seconds=10).add_learner(new.node)
+        await ReplicaChange(leader.multiraft, SHARD, timeout_seconds=10).add_learner(new.node)
 
         def has_all() -> bool:
-            replica = new.host.core.replicas.get(SHARD)
+            replica = new.multiraft.core.replicas.get(SHARD)
             return replica is not None and replica.raw.commit == leader.replica.raw.commit
 
         await world.until(has_all)
         await new.crash()
-        await world.until(lambda: not leader.host.core.liveness.is_alive(new.node))
+        await world.until(lambda: not leader.multiraft.core.liveness.is_alive(new.node))
         with pytest.raises(TimeoutError):
-            await ReplicaChange(leader.host, SHARD, timeout_seconds=10).promote(new.node)
+            await ReplicaChange(leader.multiraft, SHARD, timeout_seconds=10).promote(new.node)
         assert isinstance(await leader.put(b"k", b"v"), Results)
         await new.boot()
-        await ReplicaChange(leader.host, SHARD, timeout_seconds=10).promote(new.node)
+        await ReplicaChange(leader.multiraft, SHARD, timeout_seconds=10).promote(new.node)
         assert len(_voters(leader)) == 2
 
 
@@ -428,8 +428,8 @@ async def test_new_replica_survives_a_snapshot_of_before_its_addition() -> None:
     """The configuration changes between the snapshot and its addition omit the replica, but do not remove it."""
     async with World(nodes=3, spare=1) as world:
         leader = await world.leader()
-        leader.host.flusher.begin()
-        await world.until(lambda: not leader.host.flusher.in_flight)
+        leader.multiraft.flusher.begin()
+        await world.until(lambda: not leader.multiraft.flusher.in_flight)
         flushed = leader.states.shards()[SHARD].applied_index
         gone = world.others(leader)[0]
         await _remove(world, gone.name)
@@ -438,7 +438,7 @@ async def test_new_replica_survives_a_snapshot_of_before_its_addition() -> None:
         new = world.nodes["d"]
         await _add(world, new)
         assert leader.states.shards()[SHARD].applied_index == flushed
-        assert not new.host.core.tombstones
+        assert not new.multiraft.core.tombstones
         assert new.replica.replica_id in _voters(leader)
         await world.until(lambda: new.replica.state is not None and new.replica.state.get(b"11") is not None)
 
@@ -451,11 +451,11 @@ async def test_failed_assertion_while_applying_stops_only_that_replica(monkeypat
         def broken(*_: Any) -> Never:
             raise AssertionError("made up")
 
-        monkeypatch.setattr(leader.host.core.applier, "_apply_writes", broken)
+        monkeypatch.setattr(leader.multiraft.core.applier, "_apply_writes", broken)
         answer = refused(await leader.put(b"k", b"v"))
         assert (answer.code, answer.definite) == (Code.TIMEOUT, False)
         assert "made up" in leader.replica.failed
-        assert not leader.host.leads(SHARD)
+        assert not leader.multiraft.leads(SHARD)
         assert not leader.fatal
         route = leader.replica.route()
         assert route is not None
@@ -464,8 +464,8 @@ async def test_failed_assertion_while_applying_stops_only_that_replica(monkeypat
             assert refused(await late).code == Code.UNAVAILABLE
         new = await world.leader(among=world.others(leader))
         assert value(await new.get(b"k")) == b"v"  # committed regardless
-        assert not leader.host.core.replicas[1].failed
-        assert leader.host.core.role_counts()["failed"] == 1
+        assert not leader.multiraft.core.replicas[1].failed
+        assert leader.multiraft.core.role_counts()["failed"] == 1
 
 
 @simulated
@@ -575,18 +575,18 @@ def test_a_replica_that_is_removed_under_a_snapshot_goes_behind_it(
             await asyncio.sleep(0.5)
             leader.transport._bucket.set_rate(500_000, burst=0)  # 4 s
             await away.boot()
-            await world.until(lambda: SHARD in away.host.snapshots.incoming)
+            await world.until(lambda: SHARD in away.multiraft.snapshots.incoming)
             replica_id = away.replica.replica_id
             await _remove(world, away.name)
-            away.host.on_removed(leader.node, SHARD, replica_id)
+            away.multiraft.on_removed(leader.node, SHARD, replica_id)
             if breaks_off:
                 world.isolate(away)
             await asyncio.sleep(2.0)  # longer than a removed replica lingers
             assert away.replica.installing
-            await world.until(lambda: SHARD not in away.host.core.replicas, seconds=60)
+            await world.until(lambda: SHARD not in away.multiraft.core.replicas, seconds=60)
             await asyncio.sleep(60.0)
             assert not away.fatal
-            assert SHARD not in away.host.core.replicas
+            assert SHARD not in away.multiraft.core.replicas
             assert away.log.groups()[SHARD] == ReplicaIdentity(replica_id=replica_id, tombstone=True)
             assert SHARD not in away.states.shards()
             assert SHARD not in away.states.incomplete()
@@ -599,13 +599,13 @@ async def test_an_interrupted_snapshot_bars_only_a_replica_that_had_state() -> N
     async with World() as world:
         leader = await world.leader()
         node = world.others(leader)[0]
-        lifecycle = node.host.lifecycle
+        lifecycle = node.multiraft.lifecycle
         lifecycle.admit(50, 1_007)
-        await world.until(lambda: 50 in node.host.core.replicas)
+        await world.until(lambda: 50 in node.multiraft.core.replicas)
         await world.until(lambda: node.replica.log.last_index() > 0)
         for group in (50, SHARD):
-            lifecycle.reload_without_state(node.host.core.replicas[group])
-        replicas = node.host.core.replicas
+            lifecycle.reload_without_state(node.multiraft.core.replicas[group])
+        replicas = node.multiraft.core.replicas
         assert not replicas[50].healing.damaged, "it has acknowledged nothing, and its vote may be needed"
         assert replicas[SHARD].healing.damaged
         await world.until(lambda: not replicas[SHARD].healing.damaged)
