@@ -60,6 +60,31 @@ def test_each_package_says_what_to_read_first() -> None:
     assert [path for path, guide in guides.items() if not re.search(r"\bRead\b[^:]*?\bfirst\b", guide)] == []
 
 
+@pytest.mark.parametrize(
+    ("name", "owner"),
+    [
+        ("executor", "server/state/apply.py"),
+        ("replica", "server/replica/replica.py"),
+        ("link", "client/network/link.py"),
+    ],
+)
+def test_only_its_own_module_assigns_the_fields_of_a_central_object(name: str, owner: str) -> None:
+    """Its methods keep its invariants. Other modules hold it under this name."""
+    assert f"\nclass {name.title()}:" in (ROOT / "kvstore" / owner).read_text()
+    folder = ROOT / "kvstore" / owner.partition("/")[0]
+    others = [path for path in SOURCES if path.is_relative_to(folder) and path != ROOT / "kvstore" / owner]
+    texts = {path: text for path in others if f"{name}." in (text := path.read_text())}
+    assigned = [
+        f"{path.relative_to(ROOT)}:{node.lineno}"
+        for path, text in texts.items()
+        for node in ast.walk(ast.parse(text))
+        if isinstance(node, ast.Attribute)
+        and isinstance(node.ctx, ast.Store)
+        and re.fullmatch(rf"(.*\.)?_?{name}", ast.unparse(node.value))
+    ]
+    assert assigned == []
+
+
 def test_no_access_error_is_taken_for_absence() -> None:
     """These calls answer "no" on errors, and on other ones in each Python. Use kvstore/system/presence.py."""
     swallowing = re.compile(
