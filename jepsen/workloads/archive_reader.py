@@ -11,13 +11,13 @@ from contextlib import contextmanager, suppress
 
 from msgspec.structs import replace
 
+from jepsen.memory.bucket import MemoryStore
 from jepsen.workloads.archive_check import Cut, Label, Requested, Row
 from kvstore.backup_format.frames import BackupDamaged
 from kvstore.backups.archive import cuts, merge
 from kvstore.backups.archive.catalog import Archive, Chain, NotRestorable, Span
 from kvstore.backups.archive.verify import verify
 from kvstore.backups.archive.view import ArchiveView
-from kvstore.backups.backup.store import MemoryStore
 from kvstore.base.errors import Compacted, KVError
 from kvstore.base.ids import DEFAULT_KEYSPACE_NAME
 from kvstore.client import Client

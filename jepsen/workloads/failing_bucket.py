@@ -7,8 +7,9 @@ import random
 from collections.abc import Callable, Container, Iterator
 from typing import Self
 
+from jepsen.memory.bucket import MemoryStore
 from kvstore.backups.archive.cuts import HISTORIES
-from kvstore.backups.backup.store import ABANDONED_SECONDS, MemoryStore, Store, StoreError, Upload
+from kvstore.backups.backup.store import ABANDONED_SECONDS, Store, StoreError, Upload
 
 
 def damage_a_file(store: MemoryStore, rng: random.Random, damaged: Container[str]) -> str:

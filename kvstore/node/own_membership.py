@@ -11,7 +11,7 @@ from kvstore.server.meta.replacement import Membership
 
 
 class OwnMembership:
-    """Implements `admin.requirements.Remembered`."""
+    """Implements `admin.members.requirements.Remembered`."""
 
     def __init__(self, current: Membership, store: MemberStore) -> None:
         assert current.replaces is None

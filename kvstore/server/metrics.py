@@ -46,16 +46,6 @@ class Histogram:
     def count(self) -> int:
         return sum(self.counts)
 
-    def quantile(self, fraction: float) -> float:
-        """The upper bound of the bucket in which the quantile lies; 0 when nothing was observed. For status pages."""
-        rank = fraction * self.count
-        seen = 0
-        for bound, count in zip(self.bounds, self.counts, strict=False):
-            seen += count
-            if count and seen >= rank:
-                return bound
-        return self.bounds[-1] if self.count else 0.0
-
     def cumulative(self) -> list[tuple[str, float]]:
         """(le, cumulative count) pairs, as Prometheus expects."""
         total = 0

@@ -1,4 +1,4 @@
-"""Where an archive's files are kept: the interface, a directory, memory, and encryption on top of any store.
+"""Where an archive's files are kept: the interface, a directory, and encryption on top of any store.
 
 Every call blocks, and a store may be used from several threads. tests/backups/archive/test_stores.py holds all to one
 contract.
@@ -172,7 +172,7 @@ class DirectoryStore:
     def upload(self, name: str) -> Upload:
         folders = check_name(name).split("/")[:-1]
         if "pruned" in folders:
-            return _MemoryUpload(name, self._create_marker)
+            return BufferedUpload(name, self._create_marker)
         if "cuts" in folders:
             self._fill_reserve()
         return FileUpload(self.path, name, replace=False)
@@ -369,50 +369,9 @@ class FileUpload:
         return True
 
 
-class MemoryStore:
-    """For tests and simulation. `files` holds the contents by name."""
+class BufferedUpload:
+    """Collects the contents in memory, and gives them to `publish` at the commit."""
 
-    def __init__(self) -> None:
-        self.files: dict[str, bytes] = {}
-
-    def read(self, name: str) -> Iterator[bytes]:
-        data = self.files.get(check_name(name))
-        if data is None:
-            raise not_found(name)
-        for at in range(0, len(data), READ_BYTES):
-            yield data[at : at + READ_BYTES]
-
-    def upload(self, name: str) -> Upload:
-        return _MemoryUpload(check_name(name), self._create)
-
-    def replace(self, name: str) -> Upload:
-        return _MemoryUpload(check_name(name), self._replace)
-
-    def _create(self, name: str, data: bytes) -> None:
-        if name in self.files or self.files.setdefault(name, data) is not data:
-            raise AlreadyExists(f"{name} already exists")
-
-    def _replace(self, name: str, data: bytes) -> None:
-        if name not in self.files:
-            raise not_found(name)
-        self.files[name] = data
-
-    def folders(self, prefix: str = "") -> list[str]:
-        below = (name.removeprefix(prefix) for name in self.list(check_folder(prefix)))
-        return sorted({name.partition("/")[0] for name in below if "/" in name})
-
-    def list(self, prefix: str = "", start: str = "", end: str = "") -> list[str]:
-        names = self.files.copy()  # another thread may write
-        return sorted(name for name in names if name.startswith(prefix) and start <= name and (not end or name < end))
-
-    def delete(self, name: str) -> None:
-        self.files.pop(check_name(name), None)
-
-    def clean(self, older_than_seconds: float = ABANDONED_SECONDS) -> int:
-        return 0
-
-
-class _MemoryUpload:
     def __init__(self, name: str, publish: Callable[[str, bytes], None]) -> None:
         self._name = name
         self._publish = publish

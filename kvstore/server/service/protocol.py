@@ -242,7 +242,7 @@ class Placement(Protocol):
 
 
 class Observation(Protocol):
-    """The dashboard's data. Implemented by `admin.observation`."""
+    """The dashboard's data. Implemented by `admin.monitoring.observation`."""
 
     async def census(self) -> documents.Census:
         """Raises KVError."""

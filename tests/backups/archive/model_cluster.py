@@ -10,6 +10,7 @@ from dataclasses import dataclass, field
 
 from msgspec.structs import replace
 
+from jepsen.memory.bucket import MemoryStore
 from jepsen.sim.loop import VirtualLoop
 from kvstore.backup_format.frames import FORMAT, INCREMENT_FORMAT
 from kvstore.backups.archive import merge
@@ -21,7 +22,7 @@ from kvstore.backups.archive.guest import Guest
 from kvstore.backups.archive.setup import Options, Setup
 from kvstore.backups.archive.verify import verify
 from kvstore.backups.backup.piece_files import write_piece
-from kvstore.backups.backup.store import EncryptedStore, MemoryStore, StoreError
+from kvstore.backups.backup.store import EncryptedStore, StoreError
 from kvstore.base.errors import Compacted, NotFound
 from kvstore.base.policy_document import PolicyDocument
 from kvstore.base.position import Position

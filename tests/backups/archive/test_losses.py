@@ -6,12 +6,13 @@ import itertools
 
 import pytest
 
+from jepsen.memory.bucket import MemoryStore
 from kvstore.backup_format.frames import BackupDamaged
 from kvstore.backups.archive import cuts, merge
 from kvstore.backups.archive.catalog import NotRestorable
 from kvstore.backups.archive.view import ArchiveView
 from kvstore.backups.backup.encryption import Keys, NotEncrypted
-from kvstore.backups.backup.store import EncryptedStore, MemoryStore, StoreError
+from kvstore.backups.backup.store import EncryptedStore, StoreError
 from tests.backups.archive.model_cluster import World, in_virtual_time, running
 
 HARMS = {

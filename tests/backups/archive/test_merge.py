@@ -7,6 +7,7 @@ import tracemalloc
 
 import pytest
 
+from jepsen.memory.bucket import MemoryStore
 from kvstore.backup_format.changes import FAN_IN, Changes, newest
 from kvstore.backup_format.frames import LeaseGrant
 from kvstore.backup_format.scratch import ScratchFailed
@@ -15,7 +16,6 @@ from kvstore.backups.archive.catalog import Archive
 from kvstore.backups.archive.merge import Merge
 from kvstore.backups.archive.verify import verify
 from kvstore.backups.backup.piece_files import PARALLEL
-from kvstore.backups.backup.store import MemoryStore
 from kvstore.base.limits import KIB, MIB
 from tests.backups.archive.handmade import STEP_MS, Handmade
 

@@ -19,6 +19,7 @@ import pytest
 from botocore.response import StreamingBody
 from urllib3.exceptions import SSLError
 
+from jepsen.memory.bucket import MemoryStore
 from kvstore.backup_format.frames import BackupDamaged
 from kvstore.backups.archive.rekey import rekey_file
 from kvstore.backups.backup import outage, s3
@@ -31,7 +32,6 @@ from kvstore.backups.backup.store import (
     Collided,
     DirectoryStore,
     EncryptedStore,
-    MemoryStore,
     StoreError,
     SubStore,
     put,

@@ -9,6 +9,7 @@ from contextlib import suppress
 import pytest
 from msgspec.structs import replace
 
+from jepsen.memory.bucket import MemoryStore
 from kvstore.backup_format.frames import BackupDamaged, Kind, block_of, encode_frame
 from kvstore.backups.archive import cuts, merge
 from kvstore.backups.archive.catalog import Archive, NotRestorable
@@ -16,7 +17,7 @@ from kvstore.backups.archive.verify import Verification, verify
 from kvstore.backups.archive.view import ArchiveView
 from kvstore.backups.backup.encryption import KeyMismatch, Keys, WrongKey
 from kvstore.backups.backup.piece_files import PieceFile
-from kvstore.backups.backup.store import EncryptedStore, MemoryStore
+from kvstore.backups.backup.store import EncryptedStore
 from kvstore.storage.records import seal
 from kvstore.storage.state.chunks import decode_chunk, encode_chunk
 from tests.backups.archive.handmade import STEP_MS

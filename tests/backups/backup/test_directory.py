@@ -6,9 +6,9 @@ from pathlib import Path
 
 import pytest
 
+from jepsen.memory.bucket import MemoryStore
 from kvstore.backups.backup.destination import RESUME_MS_MAX, Destination, DestinationRefused
 from kvstore.backups.backup.directory import BackupDirectory, _directly
-from kvstore.backups.backup.store import MemoryStore
 from kvstore.backups.backup.verify import verify
 from kvstore.storage.protocol import Record
 from tests.backups.backup.pieces import (

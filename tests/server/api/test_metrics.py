@@ -10,7 +10,7 @@ from prometheus_client.metrics_core import Metric
 from prometheus_client.parser import text_string_to_metric_families
 
 from kvstore.server import metrics as module
-from kvstore.server.metrics import LATENCY_BOUNDS, Histogram, Metrics
+from kvstore.server.metrics import Histogram, Metrics
 
 
 def scrape(metrics: Metrics) -> dict[str, Metric]:
@@ -83,8 +83,3 @@ def test_a_histogram_counts_each_observation_in_its_bucket(values: list[float]) 
     for bound, count in histogram.cumulative():
         assert count == sum(one <= float(bound) for one in values)
     assert histogram.count == len(values)
-    if values:
-        median = sorted(values)[(len(values) - 1) // 2]
-        assert histogram.quantile(0.5) >= min(median, LATENCY_BOUNDS[-1])
-    else:
-        assert histogram.quantile(0.5) == 0
