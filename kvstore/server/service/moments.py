@@ -1,7 +1,20 @@
 """Finds the moment of a scan that takes several requests. Unlike a snapshot it pins nothing, so any number can run.
 
-A shard's revision is a moment of its keys unless a transaction has locked one of them for writing. The revisions of
-several shards are a moment if a second reading finds them unchanged. Otherwise a round of shared locks finds one.
+Shards share no clock, so a *moment* is one revision for each of them, such that all were current at the same time and
+no transaction was half applied. A transaction keeps its locks in a shard until it has applied its writes there, and a
+shard tells its revision only while no key of the range is locked for writing. For one shard, that is enough.
+
+Several shards answer at different times, and a whole transaction can fit between two answers. But revisions only rise.
+If a second reading, begun after the first has ended, finds them all unchanged, each was current between the two.
+Otherwise the node takes shared locks in all the shards together, and notes their revisions (shard_range.py).
+
+For example, a scan covers the shards A and B, while a transfer takes money from a key in A and adds it to one in B.
+
+1. A answers with revision 7. The transfer then commits, as revision 8 of A and 21 of B. B answers with 21.
+2. At 7 and 21, the money would be in both keys. The second reading finds 8 and 21, so the first is discarded.
+3. A round of locks finds 8 and 21, and the caller reads all its pages from the history at those revisions.
+
+Without the transfer, both readings would find 7 and 20, and nothing would be locked.
 
 Invariant: a moment lies between the call and its return.
 Invariant: nothing is locked until every shard of the range has responded.

@@ -3,6 +3,12 @@
 A session with a fingerprint stands for one request, such as a REST write with an Idempotency-Key. Its retry may have
 a new `issued_at`, so the floor cannot recognise it. When such a session loses a result early, a hash of its id stays.
 
+For example, a request with the key K is executed at 12:00, and its response is lost. The window is 10 minutes.
+
+1. At 12:02 other callers fill the table of results. The shard evicts K's result, and keeps K's hash for 12:00's slot.
+2. At 12:03 a retry arrives, issued after the floor. The shard finds no result but the hash, and answers RESULT_DROPPED.
+3. From 12:11 the whole slot is older than the window, and is deleted. K would then count as a new request.
+
 Hashes are kept in sorted blocks, one for each caller, time slot and bucket. A block is stored among the session
 records, under an id that is shorter than any session's, so flushes and snapshots carry it.
 
