@@ -64,7 +64,7 @@ BUGS = (
             ),
             Edit(
                 "kvstore.server.placement.execution.shard_merge:ShardMerge.finish",
-                "await self._host.until(lambda: not self._lagging(merging.index))",
+                "await self._multiraft.until(lambda: not self._lagging(merging.index))",
                 "pass",
             ),
         ),

@@ -15,7 +15,7 @@ from kvstore.cli.diagnosis.evidence import BAD, REMARK, WARNING, Skipped
 from kvstore.runs.backlog import Backlog
 from kvstore.server.admin.members.replacement import ReplacementAdmin
 from kvstore.server.admin.monitoring.status import NodeStatus
-from kvstore.server.meta.replacement import Verdict
+from kvstore.server.meta.replacement import ReplacementAnswer
 from kvstore.server.placement.coordinator import Coordinator
 from kvstore.testing import LocalCluster
 from kvstore.testing.polling import until
@@ -119,7 +119,7 @@ async def test_a_node_that_waits_for_its_replacement_is_not_down(monkeypatch):
 
     async def not_yet(*_):
         asked.append(True)
-        return Verdict(obstacle="the test says so")
+        return ReplacementAnswer(obstacle="the test says so")
 
     async with LocalCluster(nodes=3, **QUICK) as cluster:
         await replicated(cluster)

@@ -148,17 +148,17 @@ def _describe(
     fields |= {"hosts": tuple(by_name.values()), "extra_names": tuple(dict.fromkeys(names))}
     fields |= {name: value for name, value in (("processes", processes), ("etcd", etcd)) if value is not None}
     fields["archive"] = _archive(fields.get("archive"), list(by_name), **archive_options)
-    if current is None and archive_options["reachability_of"]:  # otherwise it would hide the active site's credential
+    if current is None and archive_options["standby_of"]:  # otherwise it would hide the active site's credential
         fields["monitor"] = f"prometheus-{fields['id']}"
     return Bundle(**fields)
 
 
 def _archive(
-    current: Archive | None, hosts: list[str], *, archive: str | None, reachability_of: str | None, **options: Any
+    current: Archive | None, hosts: list[str], *, archive: str | None, standby_of: str | None, **options: Any
 ) -> Archive | None:
-    if reachability_of is not None and (archive not in (None, reachability_of) or reachability_of == "none"):
+    if standby_of is not None and (archive not in (None, standby_of) or standby_of == "none"):
         raise ValueError("--standby-of takes the archive's URL, in place of --archive")
-    archive = reachability_of or archive
+    archive = standby_of or archive
     given = {name: value for name, value in options.items() if value is not None}
     if archive == "none" or (archive is None and current is None):
         if given:
@@ -167,7 +167,7 @@ def _archive(
     # The last host is installed last, when there is a cluster to check its follower against.
     fields: dict[str, Any] = asdict(current) if current else {"host": hosts[-1] if hosts else ""}
     if archive is not None:
-        fields |= {"url": archive.rstrip("/"), "standby": bool(reachability_of) or msgspec.UNSET}
+        fields |= {"url": archive.rstrip("/"), "standby": bool(standby_of) or msgspec.UNSET}
         if archive.startswith("/"):
             fields |= {"s3_endpoint": "", "s3_instance_role": False}
     if "archive_host" in given:

@@ -28,7 +28,7 @@ def test_a_leader_that_cannot_be_reached_is_asked_within_the_time_that_is_left(s
             raise Unavailable("nobody listens")
 
         node: Any = SimpleNamespace(
-            _host=SimpleNamespace(leads=lambda shard: False),
+            _multiraft=SimpleNamespace(leads=lambda shard: False),
             leader_address=lambda shard: "n1:1",
             _peers=SimpleNamespace(admin=ask),
             _environment=SimpleNamespace(rng=random.Random(1)),
@@ -55,7 +55,7 @@ async def test_only_a_call_without_an_effect_leaves_a_frozen_leader_for_its_succ
         await asyncio.sleep(4 if address == "old:1" else 0)
 
     node: Any = SimpleNamespace(
-        _host=SimpleNamespace(leads=lambda shard: False),
+        _multiraft=SimpleNamespace(leads=lambda shard: False),
         leader_address=lambda shard: route.address,
         _router=SimpleNamespace(route_of=lambda shard: route),
         _peers=SimpleNamespace(admin=ask),
