@@ -112,6 +112,7 @@ def check_read(operation: Get | Scan | GetTtl | GetAt | KeyHistory | ReadChanges
             _check_count("scan limit", operation.limit, SCAN_KEYS_MAX)
             _check_count("scan bytes_max", operation.bytes_max, SCAN_BYTES_MAX)
         case ReadChanges():
+            check_range(operation.key[:-1], b"")  # like a bound of the position, it may have one byte more
             check_position(operation.pieces, operation.end)
         case GetAt():
             check_key(operation.key)

@@ -4,10 +4,23 @@ import contextlib
 import random
 
 import pytest
+from msgspec.structs import replace
 
 from kvstore.base.errors import Invalid, TooLarge
 from kvstore.base.limits import COST_BYTES, FRAME_COST_MAX, Limits
-from kvstore.operations import Batch, Delete, DeleteRange, Get, Put, Scan, Txn, decode_mutations, encode, traits
+from kvstore.operations import (
+    Batch,
+    Delete,
+    DeleteRange,
+    Get,
+    Put,
+    Scan,
+    Txn,
+    decode_mutations,
+    decode_reads,
+    encode,
+    traits,
+)
 from kvstore.operations.codec import first_priority
 from kvstore.operations.etcd import NestedTxn, Range, Remove, Update
 from kvstore.operations.leases import RenewLease
@@ -48,6 +61,20 @@ def test_every_operation_has_a_cost_and_shows_its_priority_undecoded():
             assert traits.cost([operation]) >= 1, operation
             for count in (1, 16):
                 assert first_priority(encode([operation] * count)) is traits.priority([operation]), operation
+
+
+def test_no_field_of_a_callers_operation_holds_more_than_a_value():
+    """Add a case to kvstore/operations/validation.py. Without one, only an operation's key is checked."""
+    oversize, unchecked = bytes(Limits().value_bytes_max + 1), set()
+    for operation, write, valid in generate(seed=4, count=5):
+        for name in operation.__struct_fields__ if valid and type(operation) in traits.PUBLIC else ():
+            if isinstance(getattr(operation, name), bytes):
+                with contextlib.suppress(Invalid, TooLarge):
+                    (decode_mutations if write else decode_reads)(
+                        encode([replace(operation, **{name: oversize})]), Limits()
+                    )
+                    unchecked.add(f"{type(operation).__name__}.{name}")
+    assert unchecked == set()
 
 
 def test_one_ordinary_operation_makes_a_frame_ordinary():
