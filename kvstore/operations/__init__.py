@@ -1,8 +1,7 @@
 """All operations and their results: MessagePack arrays, identical on the wire and in the log.
 
 Read first: keys (what a client can request), traits (one row that describes each operation).
-docs/internals/protocol.md is the specification. A new operation needs a struct, a place in kinds, a row in traits, and
-code in server/state/ that executes it.
+docs/internals/protocol.md is the specification, and CONTRIBUTING.md has the steps for a new operation.
 
 Invariant: tags and field order are wire and disk formats. New fields go at the end and have a default.
 Invariant: `seq` is 0 inside a batch and when no session is used.

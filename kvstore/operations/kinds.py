@@ -127,4 +127,4 @@ Result = (
     | LeaseResult
     | EtcdResult
 )
-"""int = the revision of the change (0 = nothing to change); None = a Get that found nothing."""
+"""An int is usually the revision of the change (0 = nothing to change); None = a Get that found nothing."""

@@ -1,12 +1,15 @@
 """kvctl doctor has a check for every alert rule about nodes, and for each condition that refuses requests."""
 
+import inspect
 import logging
+import re
 from pathlib import Path
 
 import click
 import pytest
 import yaml
 
+from kvstore.cli import diagnosis
 from kvstore.cli.diagnosis.doctor import diagnose, summary
 from kvstore.cli.diagnosis.evidence import BAD, REMARK, WARNING, Skipped
 from kvstore.server.admin.monitoring.health import SAMPLE_SECONDS, Health
@@ -17,6 +20,18 @@ from tests.server.api.sample_cluster import SampleCluster
 
 DAY = 86_400
 STANDBY = {"problem": None, "lag_limit_seconds": 300, "keyspaces": [{"name": "default", "lag_seconds": 301}]}
+
+
+def test_diagnose_runs_every_check():
+    modules = [one for name, one in vars(diagnosis).items() if name.startswith("doctor_")]
+    assert len(modules) == len(list(Path(diagnosis.__file__).parent.glob("doctor_*.py")))
+    written = {
+        f"{module.__name__.rpartition('.')[2]}.{name}"
+        for module in modules
+        for name, one in vars(module).items()
+        if inspect.isgeneratorfunction(one) and one.__module__ == module.__name__ and not name.startswith("_")
+    }
+    assert written and written <= set(re.findall(r"\w+\.\w+", inspect.getsource(diagnose)))
 
 
 class Node:

@@ -48,7 +48,7 @@ class Submitter:
         return self.loop.time() + self.seconds(timeout)
 
     def change(self, operation: Mutation, key: bytes, timeout: float | None) -> asyncio.Future[Any]:
-        """The fast path of a validated mutation, of one of the types in KEY_WRITES."""
+        """The fast path of a validated mutation, of one of the types in KEY_WRITES. Any other needs `submit`."""
         dispatcher = self.runtime.checked()
         now = self.loop.time()
         deadline = now + (self.timeout if timeout is None else _time_left(timeout))

@@ -84,7 +84,7 @@ class Route:
     summary: str  # a format string that may use `limits`
     success: Json  # OpenAPI responses, by status
     codes: tuple[Code, ...]  # its errors; UNAUTHENTICATED and FORBIDDEN are implied
-    parameters: str = ""  # names of parameters in openapi.py, separated by spaces
+    parameters: str = ""  # separated by spaces: keys of the table in openapi.py, which has each one's public name
     _: KW_ONLY
     body: Json | None = None  # OpenAPI content, by media type
     body_required: bool = True

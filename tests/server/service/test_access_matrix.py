@@ -31,7 +31,8 @@ async def test_every_route_and_operation_has_a_rule_that_holds_for_every_role(mo
     async with secured() as api:
         for route in api.cluster.nodes["n1"].http.runners[-1].app.router.routes():
             await check_route(api, route.method, route.resource.canonical)
-        assert {type(one) for one, _ in OPERATIONS} == set(get_args(ops.Mutation | ops.ReadOperation))
+        kinds = set(get_args(ops.Mutation | ops.ReadOperation))
+        assert {type(one) for one, _ in OPERATIONS} == kinds, "add a sample to access_samples.py"
         frames = {stream.Hello, stream.Ping, stream.GetRoutes, stream.Read, stream.Mutate}
         frames |= {stream.Watch, stream.Poll, stream.Gets, stream.Writes}
         frames |= {stream.Credit, stream.Cancel}  # these affect only their own connection
@@ -59,7 +60,7 @@ async def check_route(api, method, template):
         elif who in ALLOWED.get(name, ADMINS):
             assert status not in (401, 403, 500), (name, who)
         else:
-            assert status == (403 if who in KNOWN else 401), (name, who)
+            assert status == (403 if who in KNOWN else 401), (name, who, "is the route in access_samples.py?")
 
 
 async def check_lease_owner(api):

@@ -28,7 +28,8 @@ def make_plan(
 def successor(view: View, shard: ShardView, *, but: str) -> str | None:
     """Choose a leader other than `but`: the healthiest serving voter with the fewest leaders.
 
-    A node with damage is no choice: its replica may need the present leader's copy for its rebuild.
+    A node with damage is no choice: its replica may need the present leader's copy for its rebuild. One that fails
+    `View.may_lead` is the last choice, so check that if the move is optional.
     """
     serving = [node for node in shard.voters if node != but and view.in_service(node) and view.serves(shard, node)]
     candidates = [node for node in serving if Ailment.DAMAGE not in view.nodes[node].ailments]

@@ -98,7 +98,11 @@ class View:
         return known is not None and known.in_service
 
     def may_lead(self, node: str) -> bool:
-        """Whether the node may receive leaders."""
+        """Whether the node may receive leaders. The controller gives up a balancing transfer to any other."""
+        return self.is_fit(node)
+
+    def is_fit(self, node: str) -> bool:
+        """Whether it is healthy enough for optional work."""
         known = self.nodes.get(node)
         if known is None or not known.in_service:
             return False

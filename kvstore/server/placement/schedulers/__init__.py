@@ -14,7 +14,14 @@ accounts for the previous ones. It stops when there is nothing to do or a concur
     load        separates hot shards
     regroup     moves shards onto few sets of nodes
 
-Invariant: schedulers run in this order, and none makes a move that an earlier one would undo, so placement converges.
+Invariant: schedulers run in this order, and none undoes another's move, so placement converges.
+
+To add one, list it in ESSENTIAL or BALANCING, and give it a `Kind` (model/operators) and a row in
+docs/internals/schedulers.md. A new fact about a node is a field of `NodeView` (model/observed), which driver.py fills.
+
+The order alone does not keep the invariant: a balancer moves back whatever yours has moved away. So put the rule where
+every scheduler asks: `View.may_lead` for leaders, or `FILTERS` (model/filters) for replicas. Test it with `settle`
+(tests/server/placement/views.py) on all of `schedulers_of(view)` together, which fails if they never end.
 """
 
 from collections.abc import Callable, Iterator

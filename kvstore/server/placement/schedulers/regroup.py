@@ -109,7 +109,7 @@ class _Search:
         view, (shard, away, to) = self._view, move
         if view.receiving[to] or view.sending[shard.leader or ""] or shard.id in view.running:
             return False
-        if away == self._kept(shard) or not view.may_lead(to):  # a sick node should get no optional work
+        if away == self._kept(shard) or not view.is_fit(to):
             return False
         return keeps_spread(view, shard, away=away, to=to) and veto(view, shard, view.nodes[to], away=away) is None
 
