@@ -6,6 +6,7 @@ from kvstore.server.meta.settings import DEFAULTS, Thresholds
 from kvstore.server.placement.model.observed import Health, NodeView, ShardView
 from kvstore.server.placement.model.operators import Plan, StepKind
 from kvstore.server.placement.model.view import View
+from kvstore.server.placement.schedulers import schedulers_of
 
 SHORT = {
     StepKind.ADD_LEARNER: "+",
@@ -92,3 +93,9 @@ def settle(view: View, scheduler: object) -> list[Plan]:
             view.put_shard(replace(shard, voters=plan.placement.nodes, leader=plan.placement.leader, learners=()))
             view.end(plan.shard)
     return done
+
+
+def all_schedulers(view: View):
+    """One round of the driver, as a single scheduler."""
+    for scheduler in schedulers_of(view):
+        yield from scheduler(view)

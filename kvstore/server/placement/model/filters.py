@@ -86,6 +86,7 @@ def busy(view: View, shard: ShardView, node: NodeView) -> str | None:
 
 
 FILTERS: tuple[Filter, ...] = (not_up, drains, has_a_replica, silent, avoided, disk_full, stalled)
+"""They also stop a repair. A reason that may yield to one belongs in `veto` and `repair_target`."""
 
 
 def veto(view: View, shard: ShardView, node: NodeView, *, away: str | None = None) -> str | None:

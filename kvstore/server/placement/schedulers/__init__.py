@@ -19,9 +19,19 @@ Invariant: schedulers run in this order, and none undoes another's move, so plac
 To add one, list it in ESSENTIAL or BALANCING, and give it a `Kind` (model/operators) and a row in
 docs/internals/schedulers.md. A new fact about a node is a field of `NodeView` (model/observed), which driver.py fills.
 
-The order alone does not keep the invariant: a balancer moves back whatever yours has moved away. So put the rule where
-every scheduler asks: `View.may_lead` for leaders, or `FILTERS` (model/filters) for replicas. Test it with `settle`
-(tests/server/placement/views.py) on all of `schedulers_of(view)` together, which fails if they never end.
+The order alone does not keep the invariant: a balancer moves back whatever yours has moved away. So state the rule
+where every scheduler asks:
+
+- For leaders, that is `View.may_lead`.
+- For replicas, it is `veto` (model/filters). Repair and drain obey `FILTERS` too, so those are only for places that are
+  unsafe. A preference is a late reason in `veto` that `repair_target` overrides, as ABOVE_MARK is.
+
+A veto governs only where replicas arrive. Balancers still move them off the node, and `View.shares` still counts it.
+An optional move must pass `keeps_spread`, which `best_target` does not check. A failed plan makes `View.rests` true
+only if its kind is in URGENT.
+
+Test it with `settle(view, all_schedulers)` (tests/server/placement/views.py), which fails if the moves never end, and
+with a lost node whose only replacement is one that your rule avoids.
 """
 
 from collections.abc import Callable, Iterator
