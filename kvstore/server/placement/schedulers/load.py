@@ -73,7 +73,7 @@ def _transfer(view: View, hottest: list[ShardView], source: str, margin: float, 
 def _move(view: View, hottest: list[ShardView], source: str, margin: float, reason: str) -> list[Plan]:
     """Move a follower of a hot shard to an idle node, and make it the leader."""
     numbers = replica_distances(view)
-    idle = sorted(view.serving(), key=lambda node: (view.load[node.id], node.id))
+    idle = [view.nodes[node] for node in sorted(view.leading(), key=lambda node: (view.load[node], node))]
     for shard in hottest[:OPTIONS_MAX]:
         if not can_send(view, shard):
             continue
