@@ -15,6 +15,7 @@ pytestmark = pytest.mark.slow
 REMOVED = (
     "kvstore.client.NodeTooOld",
     "Node.host",
+    "Node.make_gossip(host)",
     "Node.wait_stopped",
     "kvstore.testing.ProcessCluster.wait_replicated",
 )

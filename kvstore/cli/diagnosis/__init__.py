@@ -3,6 +3,7 @@
 Read first: evidence (what doctor gathers), observed (the model behind top).
 
 To add a check, write a generator of `Finding`s in the doctor_* module of its subject, and list it in `doctor.diagnose`.
+That list shows the subjects; a keyspace's limits, for example, are in doctor_refusals.
 If its input can be missing, name it in that source's `OF_*` tuple in evidence, so that it is reported as skipped.
 `Evidence.groups` includes the meta group, and `observed.shards` has only the shards that serve clients. Their sizes and
 load come from the placement driver (OF_DRIVER), and are 0 while unknown. Test the check in tests/cli/test_doctor.py,

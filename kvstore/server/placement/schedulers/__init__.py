@@ -17,12 +17,14 @@ accounts for the previous ones. It stops when there is nothing to do or a concur
 Invariant: schedulers run in this order, and none undoes another's move, so placement converges.
 
 To add one, list it in ESSENTIAL or BALANCING, and give it a `Kind` (model/operators) and a row in
-docs/internals/schedulers.md. A new fact about a node is a field of `NodeView` (model/observed), which driver.py fills.
+docs/internals/schedulers.md, each at its place in the order. leaders.py shows how to build plans and when to stop. A
+new fact about a node is a field of `NodeView` (model/observed), which driver.py fills.
 
 The order alone does not keep the invariant: a balancer moves back whatever yours has moved away. So state the rule
 where every scheduler asks:
 
-- For leaders, that is `View.may_lead`.
+- For leaders, that is `View.may_lead`, if the node should lead no shard at all: it then drops out of all balancing of
+  leaders. A preference among one shard's voters needs a check in leaders, load, scatter and `moves.successor`.
 - For replicas, it is `veto` (model/filters). Repair and drain obey `FILTERS` too, so those are only for places that are
   unsafe. A preference is a late reason in `veto` that `repair_target` overrides, as ABOVE_MARK is.
 
@@ -30,8 +32,9 @@ A veto governs only where replicas arrive. Balancers still move them off the nod
 An optional move must pass `keeps_spread`, which `best_target` does not check. A failed plan makes `View.rests` true
 only if its kind is in URGENT.
 
-Test it with `settle(view, all_schedulers)` (tests/server/placement/views.py), which fails if the moves never end, and
-with a lost node whose only replacement is one that your rule avoids.
+Add its condition to tests/server/placement/test_all_schedulers.py, which fails if the moves never end. Include hot
+shards, a node on probation, and a lost node whose only replacement is one that your rule avoids. An exception in a
+scheduler stops the node.
 """
 
 from collections.abc import Callable, Iterator
