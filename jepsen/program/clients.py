@@ -1,14 +1,16 @@
 """A program's client, with the connector through which the simulation observes and disconnects it."""
 
-from typing import Any
+from typing import Any, cast
 
 from jepsen.sim.cluster import SimCluster
 from jepsen.sim.loop import Process, owner_of
 from jepsen.sim.wire import SimConnection, SimConnector
 from kvstore.client import Client
 from kvstore.client.connection import ConnectionLost
+from kvstore.client.dispatch.dispatcher import Dispatcher
 from kvstore.client.features.renewer import Holding
 from kvstore.client.features.subscription import Subscription
+from kvstore.client.keyspaces import KeyspaceState
 
 
 class ClientHost(SimConnector):
@@ -47,14 +49,19 @@ class ClientHost(SimConnector):
 
     @property
     def leases(self) -> list[Holding]:
-        renewer = self.client._renewer
-        return [] if renewer is None else list(renewer._holdings.values())
+        return [lease for state in self._states() for lease in state.renewer._holdings.values()]
 
     @property
     def busy(self) -> bool:
         """Whether a call is pending or a watch is reconnecting. Lease renewals do not count."""
-        dispatcher = self.client._dispatcher
-        assert dispatcher is not None
-        if dispatcher.waiting > sum(lease.request is not None for lease in self.leases):
+        dispatchers = [state.runtime.dispatcher for state in self._states()]
+        if sum(one.waiting for one in dispatchers) > sum(lease.request is not None for lease in self.leases):
             return True
-        return self.connected and any(isinstance(one, Subscription) and not one.active for one in dispatcher.streams)
+        streams = [stream for one in dispatchers for stream in one.streams]
+        return self.connected and any(isinstance(one, Subscription) and not one.active for one in streams)
+
+    def _states(self) -> list[KeyspaceState]:
+        """Of the keyspaces that the client uses."""
+        runtime = self.client._runtime
+        users = () if runtime is None else runtime.connections.users
+        return [cast(KeyspaceState, user.state) for user in users if isinstance(user, Dispatcher)]

@@ -19,6 +19,7 @@ SYSTEM_KEYSPACE = KeyspaceId(0)
 DEFAULT_KEYSPACE = KeyspaceId(1)
 DEFAULT_KEYSPACE_NAME = "default"
 LOCK_KEYSPACE = "kvstore-bucket-locks"  # kvctl keeps the locks of bucket files here; it is never backed up
+NAME_PATTERN = "^[A-Za-z0-9][A-Za-z0-9._-]{0,62}$"  # of keyspaces and nodes
 FAMILY_DIGITS = 16
 
 

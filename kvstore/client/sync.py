@@ -23,6 +23,7 @@ from kvstore.base.shards import Route
 from kvstore.base.time_corrections import Corrections
 from kvstore.client.answers import StaleRead, all_succeeded, unsent_after
 from kvstore.client.batch import BatchOperation, BatchOperations
+from kvstore.client.blocking.channels import Channels
 from kvstore.client.blocking.direct import DirectSubmitter, complete
 from kvstore.client.blocking.loop_thread import SHUTTING_DOWN, LoopThread
 from kvstore.client.client import LEASE_SECONDS, STALENESS_SECONDS, TIMEOUT_SECONDS, WAITING_MAX, Client, ReadMode
@@ -36,6 +37,7 @@ from kvstore.client.features.walks import KeyWalk
 from kvstore.client.fence import Fence
 from kvstore.client.forks import process_key
 from kvstore.client.keys import Bound, Key, Pairs, Value, keys_of, pairs_of, range_of
+from kvstore.client.keyspaces import check_name
 from kvstore.client.lease import SyncLease
 from kvstore.client.lease_calls import LeaseInfo
 from kvstore.client.past import HistoryOptions, PastItem, PastScan, RangeHistoryReader
@@ -76,16 +78,35 @@ class _Runner(Protocol):
     def __call__[T](self, call: Coroutine[Any, Any, T], /) -> T: ...
 
 
-class _Opened:
+class _InKeyspace:
+    """What a SyncClient uses for one keyspace in one process."""
+
+    def __init__(self, client: Client, template: Client, thread: LoopThread, channels: Channels) -> None:
+        self.client = client
+        self.thread = thread
+        self.submitter = DirectSubmitter(client._opened(), thread, channels)
+        self.direct = copy.copy(template)  # its single-key coroutines block instead of suspending
+        self.direct._submitter = cast(Submitter, self.submitter)
+
+    def sibling(self, template: Client) -> _InKeyspace:
+        """That of the template's keyspace, with the same thread and sockets."""
+        state = self.client._state_of(template.keyspace)
+        if state.blocking is None:
+            state.blocking = _InKeyspace(self.client._client_of(state), template, self.thread, self.submitter.channels)
+        return cast(_InKeyspace, state.blocking)
+
+    def close(self) -> None:
+        """The thread and the sockets belong to the parent."""
+
+
+class _Opened(_InKeyspace):
     """What a SyncClient owns in one process."""
 
     def __init__(self, owner: SyncClient) -> None:
         template = owner._template
-        self.client = copy.copy(template)
-        self.thread = LoopThread(self.client, "kvstore-client")
-        self.submitter = DirectSubmitter(self.client._opened(), self.thread, template._credentials)
-        self.direct = copy.copy(template)  # its single-key coroutines block instead of suspending
-        self.direct._submitter = cast(Submitter, self.submitter)
+        client = copy.copy(template)
+        thread = LoopThread(client, "kvstore-client")
+        super().__init__(client, template, thread, Channels(client._opened().runtime, template._credentials))
         self._process = process_key()
         self._finalizer = weakref.finalize(owner, self.stop)
         self._finalizer.atexit = False  # atexit handlers may still use the client
@@ -104,6 +125,8 @@ class _Opened:
 
 class SyncClient:
     """A blocking, thread-safe client. See `Client` for the methods and their arguments."""
+
+    _parent: SyncClient | None = None  # owns the thread and the connections, if this client came from `in_keyspace`
 
     def __init__(
         self,
@@ -139,7 +162,7 @@ class SyncClient:
         self._custom_connector = connector is not None
         self._stale_reads = read_mode == "stale"
         self._closed = False
-        self._opened: dict[tuple[int, int], _Opened] = {}  # by process
+        self._opened: dict[tuple[int, int], _InKeyspace] = {}  # by process
         self._open()
 
     @classmethod
@@ -156,14 +179,19 @@ class SyncClient:
 
     # -- lifecycle
     def close(self) -> None:
-        """End the calls in flight and close the connections of this process. Other processes are not affected."""
+        """End the calls in flight and close the connections of this process. Other processes are not affected.
+
+        On a client from `in_keyspace`, it does nothing.
+        """
+        if self._parent is not None:
+            return
         self._closed = True
         if not sys.is_finalizing() and (opened := self._opened.get(process_key())) is not None:
             opened.close()
 
     def __getstate__(self) -> dict[str, Any]:
         """A pickle or deep copy holds the settings, and opens its own session on its first call."""
-        return {**self.__dict__, "_opened": {}}
+        return {**self.__dict__, "_opened": {}, "_parent": None, "_closed": (self._parent or self)._closed}
 
     def __copy__(self) -> Self:
         return self
@@ -187,6 +215,20 @@ class SyncClient:
     @property
     def is_replaced(self) -> bool:
         return self._client.is_replaced
+
+    # -- other keyspaces
+    def in_keyspace(self, name: str) -> Self:
+        """It also shares this client's thread."""
+        check_name(name)
+        parent = self._parent or self
+        if parent._closed:
+            raise RuntimeError("the client is closed")
+        other = object.__new__(type(self))
+        other.__dict__.update(self.__dict__, _parent=parent, _template=copy.copy(self._template), _opened={})
+        other._template._keyspace = name
+        if process_key() in parent._opened:
+            other._open()
+        return other
 
     # -- time and randomness
     def time(self) -> float:
@@ -585,7 +627,7 @@ class SyncClient:
 
     @property
     def _client(self) -> Client:
-        if self._closed:
+        if (self._parent or self)._closed:
             raise RuntimeError("the client is closed")
         return self._open().client
 
@@ -601,7 +643,7 @@ class SyncClient:
     def _wait[T](self, work: Coroutine[Any, Any, T]) -> T:
         return self._open().thread.call(work)
 
-    def _open(self) -> _Opened:
+    def _open(self) -> _InKeyspace:
         """This process's client and thread. Takes no lock, which a fork could leave locked."""
         if sys.is_finalizing():
             raise RuntimeError(SHUTTING_DOWN)
@@ -610,7 +652,7 @@ class SyncClient:
         if opened is None:
             if self._opened and self._custom_connector:
                 raise RuntimeError("a custom connector cannot be used after a fork: create a new client in the child")
-            new = _Opened(self)
+            new = _Opened(self) if self._parent is None else self._parent._open().sibling(self._template)
             opened = self._opened.setdefault(process, new)
             if opened is not new or self._closed:  # another thread opened or closed first
                 new.close()

@@ -23,7 +23,6 @@ from kvstore.client.blocking.channels import Channel, Channels
 from kvstore.client.blocking.loop_thread import LoopThread
 from kvstore.client.blocking.threads import has_green_threads
 from kvstore.client.connection import ConnectionLost
-from kvstore.client.credentials import Credentials
 from kvstore.client.dispatch.pending import MUTATION, Pending
 from kvstore.client.dispatch.submitter import Submitter
 from kvstore.client.network.flights import Flight
@@ -47,9 +46,9 @@ def complete[T](call: Coroutine[Any, Any, T]) -> T:
 class DirectSubmitter:
     """Replaces `Submitter` for single-key calls, so that `Client` still validates arguments and converts results."""
 
-    def __init__(self, submitter: Submitter, thread: LoopThread, credentials: Credentials) -> None:
+    def __init__(self, submitter: Submitter, thread: LoopThread, channels: Channels) -> None:
         self.dispatcher = submitter.dispatcher
-        self.channels = Channels(submitter.runtime, credentials)
+        self.channels = channels
         self._submitter = submitter
         self._thread = thread
         self._session = os.urandom(SESSION_BYTES)
@@ -158,14 +157,14 @@ class DirectSubmitter:
         flight = Flight(pendings=[pending], route=route, mode=pending.mode, earliest=pending.deadline, block=None)
         dispatcher.waiting += 1  # not `admit`: its refusal would claim that nothing was sent
         if isinstance(outcome, Refused):
-            dispatcher.on_refused(link, flight, outcome)
+            dispatcher.on_refused(dispatcher.shares[link], flight, outcome)
         elif isinstance(outcome, Results) and pending.mode == MUTATION:
-            dispatcher.on_results(link, flight, outcome, loop.time())
+            dispatcher.on_results(dispatcher.shares[link], flight, outcome, loop.time())
         else:  # lost, or a get that the node handed back
             if isinstance(outcome, ConnectionLost):
                 pending.attempts, pending.uncertain = 1, pending.mode == MUTATION
                 pending.error = Unavailable(f"{link.address}: {outcome}")
-            if isinstance(outcome, Unresponsive) and not link.flights.by_id:
+            if isinstance(outcome, Unresponsive) and not link.in_flight:
                 link.drop(str(outcome))  # or the retry would wait for the same node again
             if seconds > 0:
                 dispatcher.batcher.others.append(pending)

@@ -4,7 +4,7 @@ A shard is confirmed when its leader answers one of its own frames in full. It i
 refusal, a slow answer, another leader or a lost connection. Its operations then use per-shard frames, which redirect
 and back off without delaying other shards.
 
-Invariant: every link in `links` is open, and its node serves Gets and Writes.
+Invariant: every share in `shares` has an open link, and its node serves Gets and Writes.
 Invariant: a wrong entry costs a round trip but never causes a wrong result, because the node locates each key itself.
 """
 
@@ -13,40 +13,42 @@ from collections import defaultdict
 from collections.abc import Iterable
 
 from kvstore.client.dispatch.pending import Pending
-from kvstore.client.network.link import Link
+from kvstore.client.dispatch.share import Share
 from kvstore.client.network.routes import RouteTable
 
 
 class Leaders:
     def __init__(self, routes: RouteTable) -> None:
-        self.links: dict[int, Link] = {}  # by shard
+        self.shares: dict[int, Share] = {}  # by shard
         self._routes = routes
 
-    def group(self, pendings: list[Pending]) -> dict[Link | None, list[Pending]]:
+    def group(self, pendings: list[Pending]) -> dict[Share | None, list[Pending]]:
         """The operations by confirmed leader, in order. Those without one are listed under None."""
-        routes, link_of = self._routes, self.links.get
-        if not self.links:
+        routes, share_of = self._routes, self.shares.get
+        if not self.shares:
             return {None: pendings}
         if routes.only is not None:
-            return {link_of(routes.only.id): pendings}
+            return {share_of(routes.only.id): pendings}
         starts, shards = routes.starts, routes.shards
-        groups: dict[Link | None, list[Pending]] = defaultdict(list)
+        groups: dict[Share | None, list[Pending]] = defaultdict(list)
         for pending in pendings:  # a key in a gap goes with a neighbour's
-            groups[link_of(shards[bisect_right(starts, pending.key) - 1])].append(pending)
+            groups[share_of(shards[bisect_right(starts, pending.key) - 1])].append(pending)
         return groups
 
     def drop_shards_of(self, pendings: Iterable[Pending]) -> None:
+        if not self.shares:
+            return
         starts, shards = self._routes.starts, self._routes.shards
         for pending in pendings:
-            self.links.pop(shards[bisect_right(starts, pending.key) - 1], None)
+            self.shares.pop(shards[bisect_right(starts, pending.key) - 1], None)
 
-    def drop_link(self, lost: Link) -> None:
-        self.links = {shard: link for shard, link in self.links.items() if link is not lost}
+    def drop_share(self, lost: Share) -> None:
+        self.shares = {shard: share for shard, share in self.shares.items() if share is not lost}
 
     def drop_outdated(self) -> None:
         """Call this after the routes have changed."""
-        self.links = {
-            shard: link
-            for shard, link in self.links.items()
-            if (route := self._routes.get(shard)) is not None and route.leader == link.node
+        self.shares = {
+            shard: share
+            for shard, share in self.shares.items()
+            if (route := self._routes.get(shard)) is not None and route.leader == share.link.node
         }

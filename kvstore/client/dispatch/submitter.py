@@ -32,7 +32,7 @@ class Submitter:
         self.dispatcher = runtime.dispatcher
         self.loop = runtime.loop
         self.turns = Turns(runtime.loop)
-        self.starts = Starts(runtime.loop, runtime.dispatcher.nodes, runtime.rng)
+        self.starts = Starts(runtime.loop, runtime.dispatcher.shares, runtime.rng)
         self.contended: set[bytes] = set()  # keys whose last shared turn had to wait
         self.turns_waiting = 0  # calls that wait for a shared turn
         self.timeout = timeout

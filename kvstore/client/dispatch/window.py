@@ -1,4 +1,4 @@
-"""Limits the bulk writes that a client has in flight to one node, so that they back off together.
+"""Limits the bulk writes that a keyspace's client has in flight to one node, so that they back off together.
 
 Without it, each of hundreds of batches would be sent, shed and sent again on its own schedule. The window halves and
 pauses when the node sheds a frame, and grows with each answer.

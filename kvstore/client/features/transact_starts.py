@@ -12,7 +12,7 @@ import asyncio
 import random
 from collections import OrderedDict
 
-from kvstore.client.network.nodes import Nodes
+from kvstore.client.dispatch.share import Shares
 
 COMMITS_AHEAD = 32  # may wait for a window, so that it stays full while the next calls read
 TICK_SECONDS = 0.02
@@ -21,9 +21,9 @@ PATIENCE_SHARES = 0.6, 0.8  # spread out, because thousands of calls giving up t
 
 
 class Starts:
-    def __init__(self, loop: asyncio.AbstractEventLoop, nodes: Nodes, rng: random.Random) -> None:
+    def __init__(self, loop: asyncio.AbstractEventLoop, shares: Shares, rng: random.Random) -> None:
         self._loop = loop
-        self._nodes = nodes
+        self._shares = shares
         self._rng = rng
         self._timely: OrderedDict[asyncio.Future[bool], float] = OrderedDict()  # with the time when each is late
         self._late: dict[asyncio.Future[bool], None] = {}
@@ -57,7 +57,7 @@ class Starts:
             self._start(1)
 
     def _backlog(self) -> int:
-        return sum([link.window.commits for link in self._nodes])
+        return sum([share.window.commits for share in list(self._shares.values())])
 
     def _tick(self, count: int) -> None:
         if self._backlog():

@@ -1,10 +1,11 @@
-"""The frames of operations that a node has yet to answer.
+"""One keyspace's frames of operations that a node has yet to answer.
 
 Invariant: `bytes`, the window's use and the frames that held operations wait for count exactly the frames in `by_id`.
+Invariant: a table without room has frames in flight, so it never waits for those of another keyspace.
 """
 
 import asyncio
-from typing import Protocol
+from typing import Any, Protocol
 
 import msgspec
 
@@ -19,6 +20,7 @@ from kvstore.client.dispatch.window import Window
 FLIGHTS_MAX = 256  # frames in flight; well below the server's limit, since more would only be smaller
 RENEWAL_FLIGHTS_MAX = 1_024  # further frames that only renewals may use
 FLIGHT_BYTES_MAX = 16 * MIB
+LINK_FLIGHTS_MAX = 2_048  # of all keyspaces; beyond that, each may have only one frame in flight
 
 
 class Flight(msgspec.Struct, eq=False):
@@ -30,9 +32,9 @@ class Flight(msgspec.Struct, eq=False):
     earliest: float  # the first deadline among the operations that still wait
     block: SeqBlock | None  # set when all are mutations of this block
     fresh: bool = False  # a fast path frame, which others wait for (see held.py)
-    id: int = 0  # given by the link
+    id: int = 0  # given by its share of the link
     size: int = 0
-    cost: int = 0  # what it uses of the link's window
+    cost: int = 0  # what it uses of its share's window
     sent_at: float = 0.0  # loop time
     unanswered: dict[int, Pending] | None = None  # by position in the frame, after a partial reply
 
@@ -59,7 +61,11 @@ class FlightOwner(Protocol):
 
 
 class FlightTable:
-    def __init__(self, loop: asyncio.AbstractEventLoop, held: Held, window: Window, owner: FlightOwner) -> None:
+    def __init__(
+        self, loop: asyncio.AbstractEventLoop, held: Held, window: Window, owner: FlightOwner, of_link: dict[int, Any]
+    ) -> None:
+        """`of_link` has the frames of all keyspaces, by id. A frame that is discarded here is removed from it."""
+        self._of_link = of_link
         self.by_id: dict[int, Flight] = {}
         self.bytes = 0
         self._loop = loop
@@ -69,7 +75,9 @@ class FlightTable:
 
     @property
     def has_room(self) -> bool:
-        return len(self.by_id) < FLIGHTS_MAX and self.bytes < FLIGHT_BYTES_MAX
+        if not self.by_id:
+            return True
+        return len(self.by_id) < FLIGHTS_MAX and self.bytes < FLIGHT_BYTES_MAX and len(self._of_link) < LINK_FLIGHTS_MAX
 
     @property
     def has_room_for_renewals(self) -> bool:
@@ -88,7 +96,7 @@ class FlightTable:
 
     def discard(self, flight: Flight) -> None:
         """Stop tracking the frame. A late response is ignored."""
-        del self.by_id[flight.id]
+        del self.by_id[flight.id], self._of_link[flight.id]
         self.bytes -= flight.size
         if flight.fresh:
             self.stop_holding(flight)

@@ -7,7 +7,7 @@ connection as soon as one of its shards has a new leader.
 
 Invariant: at most one refresh and one long poll are in flight, and one more poll while a node is quiet.
 Invariant: refreshes are at least REFRESH_PAUSE_SECONDS apart, and polls LISTEN_PAUSE_SECONDS.
-Invariant: an idle client without watches sends no requests.
+Invariant: an idle client without watches sends no requests, unless it follows the names of keyspaces.
 """
 
 import asyncio
@@ -52,6 +52,7 @@ class RouteKeeper:
         self._task: asyncio.Task[None] | None = None
         self._learned_at = float("-inf")  # loop time
         self.used = False  # since the last poll started
+        self._follows = False
         self._listener: asyncio.Task[None] | None = None
         self._listen_timer: asyncio.TimerHandle | None = None
         self._source: Link | None = None  # the node that issued `_version`
@@ -64,7 +65,9 @@ class RouteKeeper:
         if self._task is None:
             self._task = self._spawn(self._run())
 
-    def cancel_refresh(self) -> None:
+    def give_up(self) -> None:
+        """Stop refreshing and following, because every node denies the client."""
+        self._follows = False
         if self._task is not None:
             self._task.cancel()
             self._task = None
@@ -75,18 +78,17 @@ class RouteKeeper:
         if self._listener is None and self._listen_timer is None:
             self._listen_timer = self._loop.call_later(LISTEN_AFTER_SECONDS, self._begin_to_listen)
 
+    def follow(self) -> None:
+        """Poll from now on, even while the client is idle."""
+        self._follows = True
+        if self._listener is None:
+            self.close()
+            self._begin_to_listen()
+
     def close(self) -> None:
         """The owner cancels the tasks."""
         if self._listen_timer is not None:
             self._listen_timer.cancel()
-
-    async def wait(self, seconds: float) -> bool:
-        """Refresh, and return whether it completed within `seconds`."""
-        self.refresh()
-        task = self._task
-        assert task is not None
-        await asyncio.wait((task,), timeout=seconds)
-        return task.done() and not task.cancelled()
 
     # -- refreshing
 
@@ -124,15 +126,16 @@ class RouteKeeper:
 
     # -- a quiet node
 
-    def look_past(self, quiet: Link, routes: RouteTable) -> None:
+    def look_past(self, quiet: Link, tables: list[RouteTable]) -> None:
         if self._looking is None or self._looking.done():
-            self._looking = self._spawn(self._look_past(quiet, routes))
+            self._looking = self._spawn(self._look_past(quiet, tables))
 
-    async def _look_past(self, quiet: Link, routes: RouteTable) -> None:
-        led = [route.id for route in routes if route.leader == quiet.node]
+    async def _look_past(self, quiet: Link, tables: list[RouteTable]) -> None:
+        led = [(routes, route.id) for routes in tables for route in routes if route.leader == quiet.node]
 
         def has_moved() -> bool:
-            return any(route is not None and route.leader not in (None, quiet.node) for route in map(routes.get, led))
+            current = (routes.get(shard) for routes, shard in led)
+            return any(route is not None and route.leader not in (None, quiet.node) for route in current)
 
         for link in self._nodes.to_ask():
             if led and quiet.silence.is_quiet and link is not quiet and await link.wait_open(STAGGER_SECONDS):
@@ -161,7 +164,7 @@ class RouteKeeper:
     async def _listen(self) -> None:
         """Poll while the client is in use. A watch counts: it must know the current nodes when its own one fails."""
         try:
-            while self.used or any(link.watches.any_active for link in self._nodes):
+            while self._follows or self.used or any(link.watches.any_active for link in self._nodes):
                 self.used = False
                 await asyncio.sleep(max(LISTEN_PAUSE_SECONDS, await self._listen_once()))
         finally:
@@ -172,6 +175,9 @@ class RouteKeeper:
         link = self._to_listen_to()
         if link is None:
             self.refresh()
+            if self._follows and self._task is not None:  # a deletion must not be missed while a new client connects
+                await asyncio.wait((self._task,))
+                return 0.0
             return LISTEN_FAILED_SECONDS
         version = self._version if link is self._source else 0
         self._source = None  # until it has answered

@@ -64,6 +64,11 @@ class RouteTable:
             self._check()
         return changed
 
+    def clear(self) -> None:
+        """Forget the routes, but not whose they were."""
+        self._routes, self.starts, self._by_id = [], [], {}
+        self._check()
+
     def deny(self, shard: int, *, address: str, node: str | None) -> Route | None:
         """Clear the route's leader if it is this node, which denied leading. Returns the current route."""
         route = self._by_id.get(shard)

@@ -6,12 +6,11 @@ Invariant: a connection with requests or watches is given up if it is silent for
 """
 
 import asyncio
-from collections.abc import Callable
+from collections.abc import Callable, Sized
 
 from kvstore.base.limits import MIB
 from kvstore.client.connection import progress_at
 from kvstore.client.network.dialling import DialHistory
-from kvstore.client.network.flights import FlightTable
 from kvstore.client.network.outbox import FrameOutbox
 
 PING_SECONDS = 0.5
@@ -27,9 +26,10 @@ class SilenceMonitor:
         self,
         loop: asyncio.AbstractEventLoop,
         outbox: FrameOutbox,
-        flights: FlightTable,
+        flights: Sized,
         dials: DialHistory,
         *,
+        bytes_in_flight: Callable[[], int],
         expects_more: Callable[[], bool],
         on_quiet: Callable[[], None],
         on_silent: Callable[[str], None],
@@ -40,6 +40,7 @@ class SilenceMonitor:
         self._loop = loop
         self._outbox = outbox
         self._flights = flights
+        self._bytes_in_flight = bytes_in_flight
         self._dials = dials
         self._expects_more = expects_more
         self._on_quiet = on_quiet
@@ -57,13 +58,13 @@ class SilenceMonitor:
 
     @property
     def _has_calls(self) -> bool:
-        return bool(self._flights.by_id) or self._waits_aside
+        return bool(self._flights) or self._waits_aside
 
     def seconds_max(self) -> float:
         """The silence limit. It grows with the bytes in flight, which delay pings, and with each failure, in case a
         long round trip is the cause.
         """
-        return SILENCE_SECONDS * (1 + self._dials.failures) + self._flights.bytes / SLOW_BYTES_PER_SECOND
+        return SILENCE_SECONDS * (1 + self._dials.failures) + self._bytes_in_flight() / SLOW_BYTES_PER_SECOND
 
     def expect_answer(self) -> None:
         if self.timer is None:

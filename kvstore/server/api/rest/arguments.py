@@ -18,6 +18,7 @@ from urllib.parse import unquote_to_bytes
 from aiohttp import web
 
 from kvstore.base.errors import Invalid, NotFound
+from kvstore.base.ids import NAME_PATTERN
 from kvstore.base.limits import DEADLINE_MS_DEFAULT, SESSION_BYTES, TTL_MS_MAX, Limits
 from kvstore.base.time_corrections import Corrections
 from kvstore.operations import check_key
@@ -32,7 +33,6 @@ STALENESS_MS_MAX = 86_400_000
 INT64_MAX = (1 << 63) - 1
 
 _BAD_ESCAPE = re.compile(r"%(?![0-9A-Fa-f]{2})")
-NAME_PATTERN = "^[A-Za-z0-9][A-Za-z0-9._-]{0,62}$"  # of keyspaces and nodes
 _NAME = re.compile(NAME_PATTERN)
 _DIGITS = re.compile(r"[0-9]{1,19}")
 _DECIMAL = re.compile(rb"[0-9]*\.?[0-9]+([eE][-+]?[0-9]+)?")

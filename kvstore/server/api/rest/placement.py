@@ -7,10 +7,11 @@ from aiohttp import web
 
 from kvstore.base.documents.fields import between
 from kvstore.base.errors import Invalid, NotFound
+from kvstore.base.ids import NAME_PATTERN
 from kvstore.base.limits import KIB
 from kvstore.server.api.http.body import BodyReader, decode_json
 from kvstore.server.api.http.encoding import document
-from kvstore.server.api.rest.arguments import NAME_PATTERN, decode_name, decode_percent, integer, query_of, segment_of
+from kvstore.server.api.rest.arguments import decode_name, decode_percent, integer, query_of, segment_of
 from kvstore.server.gossip.member import LABEL_LENGTH_MAX
 from kvstore.server.service.protocol import Placement
 
