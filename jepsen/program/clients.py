@@ -34,6 +34,13 @@ class ClientHost(SimConnector):
             connection.abort()
         raise ConnectionLost("the client is disconnected")
 
+    async def put(self, address: str, path: str) -> tuple[int, bytes]:
+        if self.connected:
+            answer = await super().put(address, path)
+            if self.connected:
+                return answer
+        raise ConnectionLost("the client is disconnected")
+
     async def close(self) -> None:
         self._opened.pop(self, None)
 

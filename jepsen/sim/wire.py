@@ -19,6 +19,7 @@ from jepsen.sim.network import CLIENTS, Host, Network, Stream
 from kvstore.base.clock import Clock
 from kvstore.base.errors import Invalid, Unavailable
 from kvstore.base.limits import STREAM_PROTOCOL
+from kvstore.base.origins import PROGRAM_HEADER
 from kvstore.client.connection import ConnectionLost
 from kvstore.node.http import NodeHttp
 from kvstore.server.admin.peers.peer_api import PeerClient
@@ -31,6 +32,8 @@ from kvstore.server.router.forward import Forwarder, Link
 from kvstore.server.service.authenticator import Caller
 from kvstore.wire import stream as stream_frames
 from kvstore.wire.stream import Hello, Welcome
+
+PUT_SECONDS = 60.0  # the client gives up sooner
 
 
 class SimConnection:
@@ -113,6 +116,13 @@ class SimConnector:
 
     async def dial(self, address: str) -> SimConnection:
         return await dial(self._network, address)
+
+    async def put(self, address: str, path: str) -> tuple[int, bytes]:
+        headers = {PROGRAM_HEADER: "1"}
+        try:
+            return await request(self._network, address, "PUT", path, headers=headers, seconds=PUT_SECONDS)
+        except ConnectionError as error:
+            raise ConnectionLost(str(error)) from None
 
     async def close(self) -> None: ...
 

@@ -15,6 +15,7 @@ import aiohttp
 
 from kvstore.base.errors import Forbidden, Invalid, NotActive, Unauthenticated
 from kvstore.base.limits import KIB, MIB, STREAM_REPLY_BYTES_MAX
+from kvstore.base.origins import PROGRAM_HEADER
 from kvstore.client.credentials import Credentials, InvalidCredentials, TLSError
 from kvstore.client.network.tcp import ClosingConnector
 from kvstore.wire.channel import Channel, ChannelClosed, as_channel
@@ -51,7 +52,8 @@ class Connection(Protocol):
 
 
 class Connector(Protocol):
-    """Makes connections; owned and closed by one client."""
+    """Makes connections; owned and closed by one client. For `create_keyspace`, it also needs a method like
+    `WebSocketConnector.put`."""
 
     async def dial(self, address: str) -> Connection:
         """`address` is HOST:PORT. Raises ConnectionLost or one of DENIALS. The caller bounds the time by cancelling."""
@@ -129,14 +131,32 @@ class WebSocketConnector:
                 raise
         return await self._upgrade(address, current)  # the token file changed during the attempt
 
-    async def _upgrade(self, address: str, headers: dict[str, str], *, dropped: bool = False) -> WebSocketConnection:
+    async def put(self, address: str, path: str) -> tuple[int, bytes]:
+        """Make a PUT request without a body, and return the status and the body. Raises ConnectionLost."""
         credentials = self._credentials
+        try:
+            async with self._http().put(
+                credentials.url(address) + path,
+                headers={PROGRAM_HEADER: "1", "Connection": "close", **credentials.headers()},
+                ssl=credentials.ssl_context_for(address) or True,
+                allow_redirects=False,
+                middlewares=(),
+            ) as response:
+                return response.status, await response.read()
+        except (aiohttp.ClientError, OSError, InvalidCredentials) as error:  # not chained, as it holds the headers
+            raise ConnectionLost(f"the request failed: {error}") from None
+
+    def _http(self) -> aiohttp.ClientSession:
         if self._session is None:
             tcp = ClosingConnector(limit=0, ttl_dns_cache=10)
             self._session = aiohttp.ClientSession(connector=tcp, middlewares=[_check_upgrade, record_response])
+        return self._session
+
+    async def _upgrade(self, address: str, headers: dict[str, str], *, dropped: bool = False) -> WebSocketConnection:
+        credentials = self._credentials
         responses = recorded_responses()
         try:
-            socket = await self._session.ws_connect(
+            socket = await self._http().ws_connect(
                 credentials.url(address) + STREAM_PATH,
                 headers=headers | self._offer,
                 ssl=credentials.ssl_context_for(address) or True,

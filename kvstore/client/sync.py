@@ -90,7 +90,7 @@ class _InKeyspace:
 
     def sibling(self, template: Client) -> _InKeyspace:
         """That of the template's keyspace, with the same thread and sockets."""
-        state = self.client._state_of(template.keyspace)
+        state = self.client._states().state(template.keyspace)
         if state.blocking is None:
             state.blocking = _InKeyspace(self.client._client_of(state), template, self.thread, self.submitter.channels)
         return cast(_InKeyspace, state.blocking)
@@ -229,6 +229,10 @@ class SyncClient:
         if process_key() in parent._opened:
             other._open()
         return other
+
+    def create_keyspace(self, name: str, *, timeout: float | None = None) -> Self:
+        self._wait(self._client.create_keyspace(name, timeout=timeout))
+        return self.in_keyspace(name)
 
     # -- time and randomness
     def time(self) -> float:

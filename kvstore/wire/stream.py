@@ -193,6 +193,10 @@ class Routes(msgspec.Struct, array_like=True, tag=4):
     filtered: bool = False  # only keyspaces that the caller has a grant for are listed
     etcd: tuple[int, ...] = ()  # the numbers of the listed keyspaces that are etcd keyspaces
     corrections: tuple[Correction, ...] = ()  # of the store's time; all that the node knows
+    unmatched: tuple[int, ...] | None = (
+        None  # the listed keyspaces that no worker's pattern matches; None = unsupported
+    )
+    unsettled: tuple[int, ...] = ()  # those for which the node cannot tell that yet
 
 
 class Pong(msgspec.Struct, array_like=True, tag=5):

@@ -41,6 +41,8 @@ class User(Protocol):
     def on_lost(self, link: Link, error: KVError, denial: KVError | None) -> None:
         """`denial` is set if every node refuses the client."""
 
+    def on_closed(self) -> None: ...
+
 
 class Connections:
     def __init__(
@@ -76,6 +78,8 @@ class Connections:
         self.keeper.close()
         for link in self.nodes:
             link.close()
+        for user in self.users:
+            user.on_closed()
 
     def follow_names(self) -> None:
         """Poll even while the client is idle, so that it learns at once when a keyspace is deleted."""

@@ -196,6 +196,11 @@ class RouteKeeper:
         if not self._take(link, answer):
             self._shunned = link
             return LISTEN_FAILED_SECONDS
+        if self._follows and not answer.all_known:  # it may be cut off from the meta leader, and miss new keyspaces
+            self._shunned = link
+            for other in self._nodes:
+                other.wake()
+            return LISTEN_FAILED_SECONDS
         if answer.version == version and self._loop.time() < began + LISTEN_SECONDS / 2:
             self._shunned = link  # it is shutting down
             return LISTEN_FAILED_SECONDS

@@ -7,6 +7,7 @@ Called by: admin/node_admin, placement/driver (found), the router (find).
 """
 
 import asyncio
+import contextlib
 import logging
 from collections.abc import Callable, Mapping
 
@@ -48,6 +49,8 @@ from kvstore.server.router.router import ShardRouter
 from kvstore.server.state.shard import ShardState
 
 logger = logging.getLogger(__name__)
+
+SETTLE_SECONDS = 0.5
 
 
 class KeyspaceAdmin:
@@ -266,12 +269,16 @@ class KeyspaceAdmin:
         addresses = [place.address for node, place in self._multiraft.environment.addresses.items() if node != own]
         call = calls.learn_keyspaces(numbers={record.name: record.number})
         requests = [self._peers.admin(address, call) for address in addresses]
+        requests.append(self._learn_here(numbers={record.name: record.number}))
         for error in await asyncio.gather(*requests, return_exceptions=True):
             if isinstance(error, Exception) and not isinstance(error, KVError):
                 raise error
 
     async def _learn_here(self, *, numbers: dict[str, int]) -> None:
+        """Fetching the policy lets workers' patterns match them now, instead of after the next poll."""
         self._keyspaces.learn(numbers)
+        with contextlib.suppress(KVError):
+            await self._policy.refresh(SETTLE_SECONDS)
 
     # -- on a founder ------------------------------------------------------------------------------------------------
 

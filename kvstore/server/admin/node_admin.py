@@ -89,7 +89,7 @@ class NodeAdmin:
         self._coordinator: Coordinator | None = None
         self._detours = Detours(environment, peers, router.forwarder, gossip)
         peers.deliver = self._detours.deliver
-        self.policy = PolicyAdmin(environment, self, peers, gossip, policy)
+        self.policy = PolicyAdmin(environment, self, peers, gossip, policy, router.keyspaces)
         self.retention = Retention(multiraft, peers, self.policy.cache)
         self.store_time = StoreTimeAdmin(multiraft, self, router, peers, gossip, self.policy)
         self.renewal_backlog = RenewalBacklog(router, peers)

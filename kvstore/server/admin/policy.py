@@ -19,11 +19,12 @@ import msgspec
 from kvstore import __version__
 from kvstore.base.errors import KVError, NotLeader, Unavailable
 from kvstore.base.ids import META_SHARD
-from kvstore.base.versions import order
+from kvstore.base.versions import Feature, order
 from kvstore.operations import Cas, Delete, Put
 from kvstore.server.admin.access import NodeAccess
 from kvstore.server.admin.peers import calls
 from kvstore.server.admin.peers.peer_api import PeerClient
+from kvstore.server.meta.keyspace_names import Keyspaces, Matching
 from kvstore.server.meta.member_status import Gossip
 from kvstore.server.meta.policy import Policy, policy_change, policy_version, read_policy, read_site
 from kvstore.server.meta.policy_cache import PolicyCache
@@ -37,13 +38,20 @@ CONFIRMED_MS = 3_000
 
 class PolicyAdmin:
     def __init__(
-        self, environment: Environment, node: NodeAccess, peers: PeerClient, gossip: Gossip, cache: PolicyCache
+        self,
+        environment: Environment,
+        node: NodeAccess,
+        peers: PeerClient,
+        gossip: Gossip,
+        cache: PolicyCache,
+        keyspaces: Keyspaces,
     ) -> None:
         self.cache = cache
         self._environment = environment
         self._node = node
         self._peers = peers
         self._gossip = gossip
+        self._keyspaces = keyspaces
         self._changing = asyncio.Lock()
         self._unsaved = asyncio.Event()
         self.has_answer = False  # of a meta leader, since this node's start
@@ -130,6 +138,7 @@ class PolicyAdmin:
     async def _fetch(self, seconds: float | None = None) -> Policy:
         known = -1 if self.cache.current is None else self.cache.current.version
         confirmed_until_ms, asked_ms = self._confirmed_until_ms(), self._environment.clock.boot_ms()
+        existing = frozenset(self._keyspaces.numbers().values())  # a keyspace is committed with its first settings
         response = await self._node.at_leader(META_SHARD, calls.policy(known=known), seconds=seconds)
         if response.cluster not in (None, self.cache.cluster):  # its deletions would destroy data
             raise Unavailable("a node of another cluster has taken the meta leader's address")
@@ -144,11 +153,17 @@ class PolicyAdmin:
         if self.cache.current is None:
             raise Unavailable("the meta leader returned no valid policy")
         self.cache.behind, self.cache.confirmed_until_ms = False, confirmed_until_ms
+        self._keyspaces.settle(Matching(existing, self._unmatched(self.cache.current)))
         if response.ticket and self.cache.door.is_open:  # the leader has restarted, while the site kept running
             with contextlib.suppress(KVError):
                 await self._node.at_leader(META_SHARD, calls.open_site(ticket=response.ticket), seconds=seconds)
         self.has_answer = True
         return self.cache.current
+
+    def _unmatched(self, policy: Policy) -> frozenset[int] | None:
+        if not self._environment.cluster_version.allows(Feature.RESTORED_COPIES):
+            return None
+        return frozenset(number for number, tenant in policy.tenants.items() if not tenant.matches_patterns)
 
     async def _policy_here(self, *, known: int) -> calls.NewerPolicy:
         state, door = self._leader_state(), self.cache.door

@@ -7,6 +7,7 @@ Called by: router (which owns the instance), admin.
 """
 
 from collections.abc import Callable, Mapping, Set
+from typing import NamedTuple
 
 from kvstore.base.errors import DamagedRecord, KVError, NotFound, Unavailable
 from kvstore.base.ids import META_SHARD, SYSTEM_KEYSPACE
@@ -19,14 +20,22 @@ from kvstore.server.state.shard import ShardState
 SYSTEM_NAME = "_system"
 
 
+class Matching(NamedTuple):
+    """Which keyspaces a worker's pattern may select, by number."""
+
+    settled: frozenset[int] = frozenset()  # those that existed before this node last fetched the policy
+    unmatched: frozenset[int] | None = None  # those that the policy excludes; None until every member supports that
+
+
 class Keyspaces:
     """Maps keyspace names to numbers."""
 
     def __init__(self, replicas: Mapping[int, Replica]) -> None:
         """`replicas`: the host's replicas by group id."""
-        self.on_change: Callable[[], None] = lambda: None  # called when a keyspace is added
+        self.on_change: Callable[[], None] = lambda: None  # called when a keyspace is added, or `matching` changes
         self.on_delete: Callable[[], None] = lambda: None  # called when `deleted` grows
         self.deleted: set[int] = set()
+        self.matching = Matching()
         self._policy_version = 0  # at which the local meta replica's deletions were last read
         self._replicas = replicas
         self._numbers = numbers_of(())
@@ -65,6 +74,13 @@ class Keyspaces:
         }
         if more:
             self._numbers = self._numbers | more
+            self.on_change()
+
+    def settle(self, matching: Matching) -> None:
+        """Take what a fetch of the policy has shown. Fetches may overlap, so what is settled stays so."""
+        matching = matching._replace(settled=(matching.settled | self.matching.settled) - self.deleted)
+        if matching != self.matching:
+            self.matching = matching
             self.on_change()
 
     def absent(self, text: str) -> KVError:

@@ -85,6 +85,12 @@ class Tenant(msgspec.Struct, frozen=True, omit_defaults=True):
     max_txn_ops: int = ETCD_TXN_OPERATIONS_DEFAULT
     max_request_bytes: int = ETCD_REQUEST_BYTES_DEFAULT
     restoring: bool = False  # not a setting: it serves only a restore or import, which has not finished
+    restored_copy: bool = False  # it was restored under another name, and has not been declared live
+
+    @property
+    def matches_patterns(self) -> bool:
+        """Whether a worker's pattern may select it."""
+        return not (self.etcd or self.restoring or self.restored_copy)
 
     @property
     def kind(self) -> Kind:

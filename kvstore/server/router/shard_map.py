@@ -93,7 +93,7 @@ class ShardMap:
         self._stale: dict[int, None] = {}  # shards whose route may have changed
         self._renamed: dict[str, None] = {}  # nodes whose name or address changed
         self._nodes_stale = True
-        self._names = self.keyspaces.numbers()  # as of the version
+        self._names = self.keyspaces.numbers(), self.keyspaces.matching  # as of the version
         self._hints: LeaderHints | None = None
         base = environment.rng.getrandbits(32) << _COUNT_BITS
         self._first = self._version = base + 1
@@ -289,7 +289,7 @@ class ShardMap:
         if not self._nodes_stale:
             return False
         self._nodes_stale = False
-        names = self.keyspaces.numbers()
+        names = self.keyspaces.numbers(), self.keyspaces.matching
         nodes = sorted(self._alive(), key=lambda place: (place.name, place.address))
         if nodes == self._nodes and names == self._names:
             return False
