@@ -4,7 +4,7 @@ from collections.abc import Iterable, Iterator, Mapping, Set
 from types import EllipsisType
 
 from kvstore.base.errors import Invalid, TooLarge
-from kvstore.base.key_ranges import prefix_end
+from kvstore.base.key_ranges import overlap, prefix_end
 from kvstore.base.limits import LONG_KEY_BYTES_MAX
 from kvstore.operations import check_key
 
@@ -53,6 +53,19 @@ def pairs_of(items: Pairs) -> Iterator[tuple[bytes, bytes]]:
             raise TypeError(f"{expected}, but an item is of type {type(pair).__name__}")
         key, value = pair
         yield to_bytes(key), to_bytes(value)
+
+
+def range_after(
+    bounds: tuple[bytes, bytes], after: Key | None, *, reverse: bool
+) -> tuple[tuple[bytes, bytes] | None, bytes]:
+    """The part of a range that a scan must read to continue after that key, if any, and the key to hide, or b"".
+
+    A forward scan reads the key itself, because its successor is a byte longer and may exceed the key limit.
+    """
+    if after is None:
+        return bounds, b""
+    key = checked_key(after)
+    return (overlap(*bounds, b"", key), b"") if reverse else (overlap(*bounds, key, b""), key)
 
 
 def range_to_delete(prefix: Key | None, start: Bound, end: Bound, *, everything: bool) -> tuple[bytes, bytes]:

@@ -23,7 +23,7 @@ from kvstore.client.dispatch.submitter import Submitter
 from kvstore.client.features.folders import ChildOptions, plan
 from kvstore.client.features.history import read_at
 from kvstore.client.features.walks import Reader
-from kvstore.client.keys import Key, checked_key, range_of
+from kvstore.client.keys import Key, checked_key, range_after, range_of
 from kvstore.client.lease_calls import remaining_ms
 from kvstore.operations import Found, Item, Page, Scan
 from kvstore.operations.folders import Child, Listing
@@ -53,6 +53,7 @@ class RangeOptions(TypedDict, total=False):
 
 
 class ScanOptions(RangeOptions, total=False):
+    after: Key | None
     limit: int | None
     reverse: bool
     keys_only: bool
@@ -240,6 +241,7 @@ class Pages:
         prefix: Key | None = None,
         start: Key | None = None,
         end: Key | None = None,
+        after: Key | None = None,
         limit: int | None = None,
         reverse: bool = False,
         keys_only: bool = False,
@@ -252,12 +254,14 @@ class Pages:
         if not 0 < index(page_keys) <= SCAN_KEYS_MAX or not 0 < index(page_bytes) <= SCAN_BYTES_MAX:
             raise Invalid(f"a page must have 1 to {SCAN_KEYS_MAX} keys and 1 to {SCAN_BYTES_MAX} bytes")
         self._submitter, self._token = submitter, token
-        start, end = token().bounds(*range_of(prefix, start, end))
+        bounds = token().bounds(*range_of(prefix, start, end))
+        rest, self._hidden = range_after(bounds, after, reverse=reverse)
+        start, end = rest or bounds
         fields = 0, start, end, page_keys, page_bytes, bool(reverse), 0, bool(keys_only), lifetimes
         self._rest = ScanAt(*fields) if time_ms is None else ScanPast(*fields, time_ms)
         self._left = 1 << 63 if limit is None else index(limit)
         self._timeout = timeout
-        self.more = self._left > 0 and (not end or start < end)
+        self.more = rest is not None and self._left > 0 and (not end or start < end)
 
     async def read(self) -> PageAt:
         rest, submitter = self._rest, self._submitter
@@ -266,10 +270,14 @@ class Pages:
         deadline = submitter.deadline(self._timeout)
         page = None
         while page is None:  # a shard reads only part of its history per request
-            scan = replace(rest, limit=min(rest.limit, self._left), revision=revision)
+            scan = replace(rest, limit=min(rest.limit, self._left + bool(self._hidden)), revision=revision)
             page = await submitter.submit(scan, start, LINEARIZABLE, span, deadline - submitter.loop.time())
         if type(page) is not PageAt or (unread := span.rest(page.cursor)) == (start, end):
             raise unexpected(page)
+        if self._hidden:
+            first, self._hidden = int(bool(page.items) and page.items[0].key == self._hidden), b""
+            kept = slice(first, first + self._left)
+            page = replace(page, items=page.items[kept], lifetimes=page.lifetimes[kept])
         self._left -= len(page.items)
         self.more = self._left > 0 and (unread is not None or (start, end) != (rest.start, rest.end))
         if rest.reverse:

@@ -14,7 +14,17 @@ from kvstore.client.dispatch.submitter import Submitter
 from kvstore.client.features.conditional import make_put
 from kvstore.client.features.folders import ChildOptions, plan
 from kvstore.client.features.workspace import ChildCursor, Cursor, Workspace, check_read_count
-from kvstore.client.keys import Bound, Key, Value, checked_key, keys_of, range_of, range_to_delete, to_bytes
+from kvstore.client.keys import (
+    Bound,
+    Key,
+    Value,
+    checked_key,
+    keys_of,
+    range_after,
+    range_of,
+    range_to_delete,
+    to_bytes,
+)
 from kvstore.client.nesting import RUNNING, RunningFunction, check_may_write, join_reads, writes_allowed
 from kvstore.client.quantities import LeaseRef
 from kvstore.client.transact import TransactCall
@@ -94,8 +104,11 @@ class _Attempt:
             workspace.learn(key, record)
         return [workspace.read(key) for key in keys]
 
-    def _cursor(self, bounds: tuple[bytes, bytes], limit: int | None, reverse: bool) -> Cursor:
-        return Cursor(self._active(), *bounds, None if limit is None else index(limit), reverse=bool(reverse))
+    def _cursor(self, bounds: tuple[bytes, bytes], after: Key | None, limit: int | None, reverse: bool) -> Cursor:
+        cursor = Cursor(self._active(), *bounds, None if limit is None else index(limit), reverse=bool(reverse))
+        if after is not None:
+            cursor.seek(*range_after(bounds, after, reverse=reverse))
+        return cursor
 
 
 class Transaction(_Attempt):
@@ -123,11 +136,12 @@ class Transaction(_Attempt):
         prefix: Key | None = None,
         start: Key | None = None,
         end: Key | None = None,
+        after: Key | None = None,
         limit: int | None = None,
         reverse: bool = False,
     ) -> TransactionScan[Item]:
         """Iterate over a range with `async for`, or await it for a list. Only the part that is read can conflict."""
-        return TransactionScan(self, self._cursor(range_of(prefix, start, end), limit, reverse))
+        return TransactionScan(self, self._cursor(range_of(prefix, start, end), after, limit, reverse))
 
     def children(self, prefix: Key = b"", **options: Unpack[ChildOptions]) -> TransactionScan[Child]:
         """Like `Client.children`, and used like `scan`. Within a folder, only changes up to its first key conflict."""
@@ -224,10 +238,11 @@ class SyncTransaction(_Attempt):
         prefix: Key | None = None,
         start: Key | None = None,
         end: Key | None = None,
+        after: Key | None = None,
         limit: int | None = None,
         reverse: bool = False,
     ) -> Iterator[Item]:
-        return self._items(self._cursor(range_of(prefix, start, end), limit, reverse))
+        return self._items(self._cursor(range_of(prefix, start, end), after, limit, reverse))
 
     def children(self, prefix: Key = b"", **options: Unpack[ChildOptions]) -> Iterator[Child]:
         return self._items(ChildCursor(self._active(), *plan(prefix, **options)))

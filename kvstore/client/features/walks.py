@@ -4,8 +4,7 @@ from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Itera
 from operator import index
 from typing import Any, Protocol
 
-from kvstore.base.key_ranges import overlap
-from kvstore.client.keys import Key, checked_key
+from kvstore.client.keys import Key, range_after
 from kvstore.operations import Item, Page, Scan
 from kvstore.operations.folders import Bounds
 
@@ -28,13 +27,8 @@ class KeyWalk:
     def __init__(
         self, bounds: Bounds, *, after: Key | None, limit: int | None, reverse: bool, page_keys: int, page_bytes: int
     ) -> None:
-        self._rest: Bounds | None = bounds
+        self._rest, self._hidden = range_after(bounds, after, reverse=reverse)
         self._reverse = bool(reverse)
-        self._hidden = b""  # read but not returned: its successor is a byte longer, and may exceed the key limit
-        if after is not None:
-            key = checked_key(after)
-            self._rest = overlap(*bounds, b"", key) if reverse else overlap(*bounds, key, b"")
-            self._hidden = b"" if reverse else key
         self._left = 1 << 63 if limit is None else index(limit)
         self._page_keys, self._page_bytes = index(page_keys), index(page_bytes)
         self.more = self._rest is not None and self._left > 0

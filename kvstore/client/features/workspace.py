@@ -159,6 +159,7 @@ class Cursor:
         self._left = limit
         self._reverse = reverse
         self._written = workspace.written()
+        self._hidden = b""
 
     def request(self) -> Scan | None:
         """The next page to fetch, or None at the end."""
@@ -166,12 +167,12 @@ class Cursor:
             return None
         limit = SCAN_KEYS_MAX
         if self._left is not None and not self._workspace.range_deletes:
-            limit = min(limit, self._left + len(self._written))  # each write may hide one key
+            limit = min(limit, self._left + len(self._written) + bool(self._hidden))  # each write may hide one key
         return Scan(0, *self._rest, limit, reverse=self._reverse)
 
-    def seek(self, rest: Bounds | None) -> None:
-        """Continue with this range. The keys that are skipped do not count as read."""
-        self._rest = rest
+    def seek(self, rest: Bounds | None, hidden: bytes = b"") -> None:
+        """Continue with this range, without the `hidden` key. The keys before it do not count as read."""
+        self._rest, self._hidden = rest, hidden
 
     def items(self, page: Page) -> Iterator[Item]:
         """Merge the requested page with earlier reads and writes. Only what is consumed counts as read."""
@@ -185,7 +186,7 @@ class Cursor:
             self._rest, end = (page.cursor, end), page.cursor
         keys = {*workspace.learn_range(start, end, page.items), *_between(self._written, start, end)}
         for key in sorted(keys, reverse=self._reverse):
-            if (record := workspace.read(key)) is None:
+            if key == self._hidden or (record := workspace.read(key)) is None:
                 continue
             workspace.scanned.add(*((key, end) if self._reverse else (start, key_after(key))))
             yield Item(key, record.value, record.mod_revision, record.create_revision, record.version)
