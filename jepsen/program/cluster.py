@@ -13,7 +13,7 @@ from jepsen.sim.cluster import POLL_SECONDS, SimCluster
 from jepsen.sim.latency_model import Pair
 from jepsen.sim.loop import EPOCH_SECONDS
 from jepsen.sim.network import CONTEXT_OF_NOBODY
-from kvstore.base.ids import META_SHARD
+from kvstore.base.ids import DEFAULT_KEYSPACE_NAME
 from kvstore.base.shards import user_bounds
 from kvstore.client import Client
 from kvstore.server.state.key_groups import is_legal_cut
@@ -192,7 +192,7 @@ class SimulatedCluster:
                 host.connected = True
             self._cuts, self._paused, self._disconnected = [], {}, []
 
-    async def split(self, key: str | bytes) -> None:
+    async def split(self, key: str | bytes, keyspace: str = DEFAULT_KEYSPACE_NAME) -> None:
         """Make `key` the first key of a shard. Raises TimeoutError."""
         at = key.encode() if isinstance(key, str) else key
         if not is_legal_cut(at):
@@ -201,7 +201,8 @@ class SimulatedCluster:
         async def attempt() -> bool:
             for name, replica in self._cluster.replicas():
                 node = self._cluster.machines[name].node
-                if node is not None and replica.group != META_SHARD and replica.leads is not None:
+                number = None if node is None else node.admin.known_keyspaces.numbers().get(keyspace)
+                if node is not None and replica.leads is not None and replica.leads.keyspace == number:
                     start, end = user_bounds(replica.leads)
                     if start == at:
                         return True
