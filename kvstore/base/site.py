@@ -103,6 +103,7 @@ class AppliedCut(_Document, frozen=True, kw_only=True):
     time_ms: UnixMs = 0
     revision: _Number = 0
     restoring: bool = False
+    restored_copy: bool = False
     clock_ms: _Number = 0
     target: _Id = ""
     fence: _Number = 0

@@ -39,12 +39,18 @@ class KeyspaceSettings(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=
     kind: Kind = "standard"
     max_txn_ops: int | None = None
     max_request_bytes: int | None = None
+    restored_copy: bool = False  # a mark, which is not among those that a keyspace is created with
 
     @classmethod
     def of(cls, row: Mapping[str, Any]) -> KeyspaceSettings:
         """From a row of GET /v1/keyspaces."""
-        defaults = {**KIND_DEFAULTS[row["kind"]], "kind": "standard"}
+        defaults = {**KIND_DEFAULTS[row["kind"]], "kind": "standard", "restored_copy": False}
         return cls(**{name: row[name] for name, default in defaults.items() if row.get(name, default) != default})
+
+    def for_creation(self) -> dict[str, Any]:
+        """As fields of PUT /v1/keyspaces/{name}."""
+        fields: dict[str, Any] = msgspec.to_builtins(msgspec.structs.replace(self, restored_copy=False))
+        return fields
 
 
 _NO_SETTINGS = KeyspaceSettings()

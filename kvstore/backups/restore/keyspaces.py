@@ -3,13 +3,12 @@
 from collections.abc import Mapping
 from urllib.parse import quote
 
-import msgspec
-
 from kvstore.backups.backup.manifest import KeyspaceSettings, Manifest
 from kvstore.base import documents
 from kvstore.base.errors import KeyspaceSuspended
+from kvstore.base.versions import PREVIOUS, ClusterVersion, Feature
 from kvstore.remote.failure import CommandFailed
-from kvstore.remote.reporting import note
+from kvstore.remote.reporting import note, warn
 from kvstore.remote.rest import Rest
 
 Rows = Mapping[str, documents.Keyspace]  # by name
@@ -40,19 +39,31 @@ def check_keyspaces(manifest: Manifest, existing: Rows) -> None:
             )
 
 
+async def copies_to_mark(rest: Rest, manifest: Manifest) -> list[str]:
+    """The keyspaces that become restored copies. A cluster of the previous release cannot store that mark."""
+    if not (copies := [one.name for one in manifest.keyspaces if one.settings.restored_copy]):
+        return []
+    version = ClusterVersion((await rest.get("/v1/routes", documents.Routes))["cluster_version"])
+    if version.allows(Feature.RESTORED_COPIES) or not version.at_least(PREVIOUS):  # a new node has yet to learn it
+        return copies
+    for name in copies:
+        warn(f"version {version.text} cannot mark a copy: after the upgrade, run kvctl keyspaces declare-copy {name}")
+    return []
+
+
 async def prepare_keyspaces(rest: Rest, manifest: Manifest, existing: Rows) -> None:
     """An existing keyspace keeps its own settings."""
     for keyspace in manifest.keyspaces:
         if keyspace.name not in existing:
             await create_keyspace(rest, keyspace.name, keyspace.settings, keyspace.replication_factor)
         elif not any(tenant.keyspace == keyspace.name for tenant in manifest.policy.tenants):  # restored later
-            for name, value in msgspec.to_builtins(keyspace.settings).items():
+            for name, value in keyspace.settings.for_creation().items():
                 if (current := existing[keyspace.name].get(name)) != value:
                     note(f"keyspace {keyspace.name} keeps {name} = {current}; the backup has {value}")
 
 
 async def create_keyspace(rest: Rest, name: str, settings: KeyspaceSettings, factor: int | None) -> None:
-    body = msgspec.to_builtins(settings)
+    body = settings.for_creation()
     if factor is not None:
         body["replication_factor"] = factor
     try:

@@ -3,6 +3,7 @@
 Invariant: a keyspace that holds other data is refused before the cluster is modified.
 Invariant: limits are restored last, so a restored quota or suspension cannot block the data.
 Invariant: a keyspace is closed to clients from before its first record until it has been read back whole.
+Invariant: a copy under another name is marked as one before its first record, and so before it opens.
 Invariant: a rerun neither closes nor rewrites a keyspace that an earlier run has opened.
 """
 
@@ -15,7 +16,7 @@ from urllib.parse import quote
 
 import aiohttp
 
-from kvstore.backups.restore.keyspaces import check_keyspaces, prepare_keyspaces
+from kvstore.backups.restore.keyspaces import check_keyspaces, copies_to_mark, prepare_keyspaces
 from kvstore.backups.restore.origin import RestoreOrigin
 from kvstore.backups.restore.read_back import ReadBack
 from kvstore.backups.restore.records import KeyspaceRestore, NotEmpty, RestoreRefused, Written
@@ -61,14 +62,20 @@ class RestSink:
             raise
         return Written(answer["revision"], field_bytes(answer, "end"))
 
-    async def mark(self, *, restoring: bool) -> None:
-        await self._post(b"", (), method="PUT" if restoring else "DELETE")
+    async def mark(self, *, restoring: bool, copy: bool = False) -> None:
+        await self._post(b"", (), method="PUT" if restoring else "DELETE", query="&copy=true" if copy else "")
 
     async def _post(
-        self, key: bytes, fields: Sequence[object], *, final: tuple[str, ...] = (), method: str = "POST"
+        self,
+        key: bytes,
+        fields: Sequence[object],
+        *,
+        final: tuple[str, ...] = (),
+        method: str = "POST",
+        query: str = "",
     ) -> dict[str, Any]:
         try:
-            return await self._uploader.post(key, fields, final=("NOT_FOUND", *final), method=method)
+            return await self._uploader.post(key, fields, final=("NOT_FOUND", *final), method=method, query=query)
         except CommandFailed as failed:
             hint = f"raise the nodes' --max-value-bytes, then {RESUME_HINT}" if failed.code == "TOO_LARGE" else ""
             raise CommandFailed(failed.code, failed.message, hint=hint or RESUME_HINT) from None
@@ -129,6 +136,7 @@ class RestoreRun:
         self.time_command: str | None = None  # see restore_time_offset
         self._policy = source.manifest.policy
         self.read_back = ReadBack()
+        self.copies: list[str] = []  # the keyspaces that are marked as restored copies when it has finished
 
     @property
     def floors(self) -> dict[str, int]:
@@ -164,14 +172,18 @@ class RestoreRun:
         unfinished = [
             (sink, part) for sink, part in zip(self._sinks, self._parts, strict=True) if not self._is_done(part)
         ]
+        live = {
+            part.name for part in self._parts if self._is_done(part) and "restored_copy" not in self._known[part.name]
+        }
+        self.copies = [name for name in await copies_to_mark(self._rest, manifest) if name not in live]
         for sink, part in unfinished:
             if part.name in self._known:
-                await sink.mark(restoring=True)
+                await sink.mark(restoring=True, copy=part.name in self.copies)
         self.time_command = await restore_time_offset(self._rest, manifest, is_empty=self._is_empty)
         await prepare_keyspaces(self._rest, manifest, self._known)
         for sink, part in unfinished:
             if part.name not in self._known:  # it is closed already, unless somebody else has just created it
-                await sink.mark(restoring=True)
+                await sink.mark(restoring=True, copy=part.name in self.copies)
         if self._source.selection.is_full:
             await self._origin.begin(is_resumed=self._is_resumed)
         now_ms = None if self._source.selection.keep_expired else await self._cluster_clock()

@@ -7,7 +7,7 @@ from typing import Any
 import msgspec
 from msgspec.structs import replace
 
-from kvstore.backups.backup.manifest import PER_SHARD, RESTORING, TIME_OFFSET, Manifest
+from kvstore.backups.backup.manifest import PER_SHARD, RESTORING, TIME_OFFSET, Keyspace, Manifest
 from kvstore.base import documents
 from kvstore.base.policy_document import PolicyDocument
 from kvstore.base.text import duration_text
@@ -55,7 +55,7 @@ class Selection:
             if len(keyspaces) != 1:
                 message = "--as needs exactly one keyspace; select it with --only"
                 raise CommandFailed("INVALID", message, exit_code=failure.USAGE)
-            keyspaces = (replace(keyspaces[0], name=self.new_name),)
+            keyspaces = (_renamed(keyspaces[0], self.new_name),)
         policy = manifest.policy
         if not self.is_full:
             limited = (one for one in policy.tenants if one.quota_bytes or one.rate_limit or one.suspended)
@@ -71,6 +71,13 @@ class Selection:
                 policy.credentials if self.credentials else (), policy.tenants if self.limits else ()
             ),
         )
+
+
+def _renamed(keyspace: Keyspace, name: str) -> Keyspace:
+    """Under another name it is a copy, whose runs would repeat their effects. No pattern matches an etcd keyspace."""
+    if name == keyspace.name or keyspace.settings.kind == "etcd":
+        return replace(keyspace, name=name)
+    return replace(keyspace, name=name, stored_settings=replace(keyspace.settings, restored_copy=True))
 
 
 async def check_policy(rest: Rest, policy: PolicyDocument) -> None:

@@ -66,15 +66,17 @@ class Uploader:
         *,
         final: Collection[str] = (),
         method: str = "POST",
+        query: str = "",
     ) -> dict[str, Any]:
         """Send `fields` to the shard of `key`, and return its answer. Raises CommandFailed.
 
         The codes in FINAL and `final` are not retried. PUT and DELETE, which set and remove the mark, have no fields.
+        `query` has further parameters, each beginning with &.
         """
         body = msgspec.msgpack.encode(fields) if fields else b""
 
         async def attempt() -> dict[str, Any]:
-            return await self._send(await self._endpoint(key), body, method)
+            return await self._send(await self._endpoint(key), body, method, query)
 
         return await self.retry(attempt, final=final)
 
@@ -108,8 +110,8 @@ class Uploader:
             raise_it = f"kvctl keyspaces set {self._keyspace} --rate-limit N"
             note(f"keyspace {self._keyspace}: waiting, because {failed.message}; to go faster, run {raise_it}")
 
-    async def _send(self, endpoint: str, body: bytes, method: str) -> dict[str, Any]:
-        url = f"{endpoint}{self._path}/{quote(self._keyspace, safe='')}?timeout_ms={TIMEOUT_MS}"
+    async def _send(self, endpoint: str, body: bytes, method: str, query: str) -> dict[str, Any]:
+        url = f"{endpoint}{self._path}/{quote(self._keyspace, safe='')}?timeout_ms={TIMEOUT_MS}{query}"
         seconds = transfer_seconds_max(len(body), self._answer_seconds) if self._slow else self._answer_seconds
         timeout = aiohttp.ClientTimeout(total=seconds, connect=CONNECT_SECONDS)
         try:

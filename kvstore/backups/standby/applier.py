@@ -324,7 +324,8 @@ class Applier:
             self._report = replace(self._report, applying=0)
         done = replace(
             begun, number=head.number, checksum=head.checksum, time_ms=head.time_ms, revision=revision_of(head),
-            restoring=head.keyspace.restoring, clock_ms=clock_ms, target="",
+            restoring=head.keyspace.restoring, restored_copy=head.keyspace.settings.restored_copy,
+            clock_ms=clock_ms, target="",
         )  # fmt: skip
         await self._send(KeyspaceCut(number, done), current_ms=self._report.current_ms | {name: head.time_ms})
         self.applied += 1

@@ -60,7 +60,12 @@ from kvstore.remote.failure import CommandFailed
     help="Restore the cluster's placement settings. [default: yes, without --only and --as]",
 )
 @click.option("--only", multiple=True, metavar="KEYSPACE", help="Restore only this keyspace. Repeatable.")
-@click.option("--as", "new_name", metavar="KEYSPACE", help="Restore a single keyspace's data under this name.")
+@click.option(
+    "--as",
+    "new_name",
+    metavar="KEYSPACE",
+    help="Restore a single keyspace's data under this name, as a copy that workers' patterns skip.",
+)
 @click.option("--no-credentials", is_flag=True, help="Do not restore credentials.")
 @click.option("--no-limits", is_flag=True, help="Do not restore quotas, rate limits and suspensions.")
 @storage_options
@@ -184,6 +189,7 @@ def _print_summary(
                 "bytes": manifest.size,
                 "revisions": run.floors,
                 **skipped,
+                **({"restored_copies": run.copies} if run.copies else {}),
                 **({"time_command": run.time_command} if run.time_command else {}),
                 **policy_counts(manifest),
                 "seconds": round(seconds, 3),
@@ -198,3 +204,6 @@ def _print_summary(
     note_policy(manifest)
     for name, floor in run.floors.items():
         note(f"keyspace {name}: the revisions of new writes begin above {floor:,}")
+    for name in run.copies:
+        note(f"keyspace {name} is a copy, which workers' patterns skip so that its runs do not repeat their effects")
+        note(f"if it replaces its original, run: kvctl keyspaces declare-live {name}")

@@ -109,9 +109,13 @@ class ArchiveAdmin:
                 return
             await asyncio.sleep(RETRY_SECONDS)
 
-    async def set_restoring(self, keyspace: str, *, restoring: bool, closes: bool) -> None:
+    async def set_restoring(self, keyspace: str, *, restoring: bool, closes: bool, copy: bool) -> None:
+        """`copy` also marks it as a restored copy. That mark outlasts the restore."""
+        if copy:
+            self._environment.cluster_version.require(Feature.RESTORED_COPIES)
         closes = closes and self._environment.cluster_version.allows(Feature.CLOSED_RESTORES)
-        await self._node.at_leader(META_SHARD, calls.set_restoring(name=keyspace, restoring=restoring, closes=closes))
+        call = calls.set_restoring(name=keyspace, restoring=restoring, closes=closes, copy=copy)
+        await self._node.at_leader(META_SHARD, call)
 
     def time_ms(self) -> int:
         return self._environment.cluster_time.for_first_stamp()
@@ -191,7 +195,9 @@ class ArchiveAdmin:
                 record = awaiting_follower(self._numbers().values(), self._environment.cluster_time.clock.wall_ms())
                 await self._node.write_meta(Put(0, archive_key(restored.archive), msgspec.msgpack.encode(record)))
 
-    async def _set_restoring_here(self, *, name: str, restoring: bool, closes: bool = False) -> None:
+    async def _set_restoring_here(
+        self, *, name: str, restoring: bool, closes: bool = False, copy: bool = False
+    ) -> None:
         async with self._changing:
             old, numbers = read_open_restores(self._meta()), numbers_of(read_keyspaces(self._meta()))
             if (number := numbers.get(name)) is None:
@@ -200,8 +206,9 @@ class ArchiveAdmin:
             closed = restoring and (closes or was_closed)
             new = (old | {number} if restoring and not closed else old - {number}) & set(numbers.values())
             writes = [Put(0, RESTORING_KEY, msgspec.msgpack.encode(sorted(new)))] if new != old else []
-            if closed or was_closed:  # even if it is closed already, so that the live nodes know when this returns
-                await self._policy.change(partial(policy_edits.set_restoring, number=number, restoring=closed), writes)
+            marks = {"restoring": closed, **({"restored_copy": True} if copy else {})}
+            if closed or was_closed or copy:  # even if it is marked already, so that live nodes know when this returns
+                await self._policy.change(partial(policy_edits.set_marks, number=number, **marks), writes)
             elif writes:
                 await self._node.write_meta(writes[0])
 

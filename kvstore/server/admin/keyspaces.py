@@ -150,12 +150,15 @@ class KeyspaceAdmin:
         desired = self._placement_service().desired()
         numbers = numbers_of(read_keyspaces(self._meta()))
         default, restoring = desired.thresholds.replication_factor, read_open_restores(self._meta())
-        restoring |= {number for number, one in read_tenants(self._meta()).items() if one.restoring}
+        tenants = read_tenants(self._meta())
+        restoring |= {number for number, one in tenants.items() if one.restoring}
         rows: list[documents.KeyspaceRecord] = []
         for name, number in sorted(numbers.items()):
             rows.append({"name": name, "number": number, "replication_factor": desired.factors.get(number, default)})
             if number in restoring:
                 rows[-1]["restoring"] = True
+            if tenants.get(number, Tenant()).restored_copy:
+                rows[-1]["restored_copy"] = True
         return {"keyspaces": rows}
 
     async def _create_here(

@@ -7,10 +7,11 @@ from msgspec.structs import replace
 
 from kvstore.base import documents
 from kvstore.base.documents.fields import warned
-from kvstore.base.errors import Invalid, NotFound, Overloaded, Timeout, Unavailable
+from kvstore.base.errors import Conflict, Invalid, NotFound, Overloaded, Timeout, Unavailable
 from kvstore.base.ids import META_SHARD
 from kvstore.base.policy_document import FIXED_SETTINGS
 from kvstore.base.rate_limit import Throttle
+from kvstore.base.versions import Feature
 from kvstore.server.admin.access import NodeAccess
 from kvstore.server.admin.peers import calls
 from kvstore.server.admin.policy import PolicyAdmin
@@ -90,6 +91,8 @@ class TenantAdmin:
         }
 
     async def update(self, name: str, changes: Mapping[str, int]) -> documents.KeyspaceLimits:
+        if "restored_copy" in changes:
+            self._environment.cluster_version.require(Feature.RESTORED_COPIES)
         try:
             return await self._node.at_leader(META_SHARD, calls.set_tenant(name=name, changes=dict(changes)))
         except Unavailable as error:  # also stands for a lost response
@@ -99,6 +102,7 @@ class TenantAdmin:
         if changes.keys() & FIXED_SETTINGS:
             raise Invalid("kind and long_keys are fixed when a keyspace is created")
         number, old, disarm = 0, Tenant(), changes.pop("disarm", False)
+        is_copy = changes.pop("restored_copy", None)
 
         def edit(policy: Policy) -> Policy:
             nonlocal number, old
@@ -109,13 +113,20 @@ class TenantAdmin:
             if not number or old.deleted:
                 raise NotFound(f"there is no keyspace {name!r}")
             new = with_settings(name, replace(old, alarms=()) if disarm else old, changes)
+            if is_copy is not None:
+                if old.restoring and not is_copy:  # repeating the restore would mark it again
+                    raise Conflict(f"a restore into keyspace {name} has not finished; declare it live afterwards")
+                new = replace(new, restored_copy=bool(is_copy))
             tenants = {**policy.tenants, number: new}
             return replace(policy, tenants={key: one for key, one in tenants.items() if one != Tenant()})
 
         policy = await self._policy.change(edit)
         new = policy.tenants.get(number, Tenant())
         effects = [*restrictions(name, old, new), *_exceeded(name, old, new, self.reports.meters[number])]
-        return {"name": name, "number": number, **_settings(new), **warned(effects)}
+        answer: documents.KeyspaceLimits = {"name": name, "number": number, **_settings(new), **warned(effects)}
+        if new.restored_copy:
+            answer["restored_copy"] = True
+        return answer
 
     def alarms(self, number: int) -> tuple[Alarm, ...]:
         return self.reports.tenants().get(number, Tenant()).alarms

@@ -7,6 +7,7 @@ from collections.abc import Iterable
 
 from kvstore import __version__
 from kvstore.base.errors import CODES, Code
+from kvstore.base.ids import NAME_PATTERN
 from kvstore.base.limits import (
     ARCHIVE_LOCATION_CHARS_MAX,
     DEADLINE_MS_DEFAULT,
@@ -30,7 +31,6 @@ from kvstore.runs.limits import (
 from kvstore.runs.records import STATUSES
 from kvstore.server.api.rest.arguments import (
     IDEMPOTENCY_KEY_CHARS_MAX,
-    NAME_PATTERN,
     STALENESS_MS_DEFAULT,
     STALENESS_MS_MAX,
 )
@@ -157,6 +157,9 @@ def _admin_parameters() -> Json:
         "partial": _query("partial", {"type": "boolean"}, "Succeed if the node can read from any shard."),
         "active": _query("active", {"type": "boolean"}, "Fail unless the cluster serves clients."),
         "dryRun": _query("dry_run", {"type": "string", "enum": ["true", "false"]}, "Only check the request."),
+        "restoredCopy": _query(
+            "copy", {"type": "string", "enum": ["true", "false"]}, "Also mark it as a copy that workers' patterns skip."
+        ),
         "timeOffset": _query(
             "offset_ms",
             {"type": "integer", "minimum": -DURATION_SECONDS_MAX * 1_000, "maximum": DURATION_SECONDS_MAX * 1_000},

@@ -85,7 +85,7 @@ class Tenant(msgspec.Struct, frozen=True, omit_defaults=True):
     max_txn_ops: int = ETCD_TXN_OPERATIONS_DEFAULT
     max_request_bytes: int = ETCD_REQUEST_BYTES_DEFAULT
     restoring: bool = False  # not a setting: it serves only a restore or import, which has not finished
-    restored_copy: bool = False  # it was restored under another name, and has not been declared live
+    restored_copy: bool = False  # not a setting: it was restored under another name, and not declared live
 
     @property
     def matches_patterns(self) -> bool:

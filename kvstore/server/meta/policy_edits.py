@@ -130,8 +130,9 @@ def set_limits(policy: Policy, entries: Iterable[TenantEntry], numbers: Mapping[
     return replace(policy, tenants=tenants)
 
 
-def set_restoring(policy: Policy, number: int, *, restoring: bool) -> Policy:
-    tenants = {**policy.tenants, number: replace(policy.tenants.get(number, Tenant()), restoring=restoring)}
+def set_marks(policy: Policy, number: int, **marks: bool) -> Policy:
+    """`marks` are `restoring` and `restored_copy`."""
+    tenants = {**policy.tenants, number: replace(policy.tenants.get(number, Tenant()), **marks)}
     return replace(policy, tenants={key: one for key, one in tenants.items() if one != Tenant()})
 
 
@@ -152,5 +153,6 @@ def limits_by_name(policy: Policy, numbers: Mapping[str, int]) -> tuple[TenantEn
     return tuple(
         TenantEntry(name, **settings_of(tenant))
         for name, number in sorted(numbers.items())
-        if (tenant := replace(policy.tenants.get(number, Tenant()), restoring=False)) != Tenant() and not tenant.deleted
+        if (tenant := replace(policy.tenants.get(number, Tenant()), restoring=False, restored_copy=False)) != Tenant()
+        and not tenant.deleted
     )

@@ -83,7 +83,7 @@ def edited(policy: Policy, change: SiteChange, numbers: Mapping[str, int], cuts:
     """`cuts` are the applied ones. Raises KVError."""
     for number, cut in cuts.items() if change.period else ():  # a keyspace is as closed as it was on the other site
         if cut.checksum != OWN:
-            policy = policy_edits.set_restoring(policy, number, restoring=cut.restoring)
+            policy = policy_edits.set_marks(policy, number, restoring=cut.restoring, restored_copy=cut.restored_copy)
     if (site := _site_after(change, policy.site)) != policy.site:
         policy = replace(policy, site=replace(site, locks=numbers.get(LOCK_KEYSPACE, 0)))
     gone = {*change.revoked, *(one.name for one in change.credentials)}

@@ -76,6 +76,7 @@ ancestors {} {"ancestors":["c"],"origins":[{"cluster":"c","began_ms":1,"source":
 note_restore {"restored":{"clusters":["c"],"archive":"/a"}} {}
 set_restoring {"name":"shop","restoring":true} {}
 set_restoring {"name":"shop","restoring":true,"closes":true} {}
+set_restoring {"name":"shop","restoring":true,"closes":true,"copy":true} {}
 site {} {"role":"active","since_ms":0,"location":null,"problem":null,"promotable":false,"lag_limit_seconds":0.0,\
 "keyspaces":[],"epoch":0,"turn":0,"following":null}
 change_site {"change":{"turn":1,"id":"5a","role":"fenced"}} {"role":"fenced","epoch":1}

@@ -237,7 +237,7 @@ class FakeArchives:
     async def note_restore(self, restored: Any) -> None:
         pass
 
-    async def set_restoring(self, keyspace: str, *, restoring: bool, closes: bool) -> None:
+    async def set_restoring(self, keyspace: str, *, restoring: bool, closes: bool, copy: bool) -> None:
         pass
 
     def cluster_version(self) -> str:

@@ -16,6 +16,7 @@ from prometheus_client.exposition import choose_encoder
 
 from kvstore.base import documents
 from kvstore.base.errors import Invalid, NotFound, ShareExceeded, Unavailable
+from kvstore.base.ids import NAME_PATTERN
 from kvstore.base.limits import KIB, ROUTES_WAIT_MS_MAX, Limits
 from kvstore.base.policy_document import DURATION_SECONDS_MAX
 from kvstore.server.api.http.body import BodyReader, decode_json
@@ -24,7 +25,6 @@ from kvstore.server.api.http.connection_slots import OVER_SHARE
 from kvstore.server.api.http.encoding import document, route_document
 from kvstore.server.api.http.identity import AUTHENTICATOR, principal_of
 from kvstore.server.api.rest.arguments import (
-    NAME_PATTERN,
     decode_name,
     flag_in,
     integer,

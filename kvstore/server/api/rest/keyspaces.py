@@ -65,6 +65,9 @@ class LimitsBody(_Body):
     disarm: Annotated[bool | msgspec.UnsetType, about("True ends all alarms raised through the etcd API.")] = (
         msgspec.UNSET
     )
+    restored_copy: Annotated[
+        bool | msgspec.UnsetType, about("False declares a restored copy live, so that workers' patterns match it.")
+    ] = msgspec.UNSET
 
 
 _decode = msgspec.json.Decoder(KeyspaceBody).decode

@@ -34,7 +34,7 @@ from kvstore.operations.leases import GrantLease, check_lease_id
 from kvstore.server.api.http.body import BodyReader, decode_body
 from kvstore.server.api.http.encoding import bytes_field, document
 from kvstore.server.api.http.identity import caller_of
-from kvstore.server.api.rest.arguments import decode_name, query_of, segment_of, timeout_of
+from kvstore.server.api.rest.arguments import decode_name, flag_in, query_of, segment_of, timeout_of
 from kvstore.server.api.rest.call import single
 from kvstore.server.resources.long_work import Steps
 from kvstore.server.service.protocol import Archives, DataService
@@ -81,12 +81,13 @@ class RestoreEndpoint:
 
     async def mark(self, request: web.Request) -> web.Response:
         keyspace = decode_name(segment_of(request, 3), "keyspace")
-        timeout_ms = timeout_of(request, query_of(request, frozenset({"timeout_ms"})), self._limits)
+        restoring = request.method == "PUT"
+        query = query_of(request, frozenset({"timeout_ms", "copy"} if restoring else {"timeout_ms"}))
+        timeout_ms, copy = timeout_of(request, query, self._limits), flag_in(query, "copy")
         # An empty restore changes nothing, but is authorized, audited and limited like any other.
         single(await self._as_restore(request).execute(keyspace, [Restore(0, b"", 0, [])], timeout_ms=timeout_ms))
-        restoring = request.method == "PUT"
         # A restore whose other calls do not identify themselves would lock itself out.
-        await self._archives.set_restoring(keyspace, restoring=restoring, closes=caller_of(request).restores)
+        await self._archives.set_restoring(keyspace, restoring=restoring, closes=caller_of(request).restores, copy=copy)
         return document(request, documents.RestoreMark(name=keyspace, restoring=restoring))
 
     def _as_restore(self, request: web.Request) -> DataService:
