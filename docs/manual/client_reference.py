@@ -29,6 +29,8 @@ METHODS_OF = (
 """Classes listed first, in this order and with their methods."""
 _ANNOTATION = re.compile(r"(: |-> )'([^']*)'")  # matches quoted annotations, but not quoted defaults
 
+INTERNAL = frozenset({"follow_keyspaces"})  # methods that only workers use
+
 
 def page() -> str:
     parts = [HEAD]
@@ -53,7 +55,7 @@ def _entry(name: str, found: Any, *, methods: bool | None = None, level: str = "
         if not attribute.startswith("_"):
             yield f"{level}# {name}.{attribute}\n\nA read-only attribute. {_text(getter)}\n"
     for method, function in inspect.getmembers(found, inspect.isroutine):
-        if method.startswith("_") or function.__qualname__.partition(".")[0] == "object":
+        if method.startswith("_") or method in INTERNAL or function.__qualname__.partition(".")[0] == "object":
             continue
         word = "async def" if inspect.iscoroutinefunction(function) else "def"
         yield f"{level}# {name}.{method}\n\n```python\n{word} {method}{_signature(function)}\n```\n"

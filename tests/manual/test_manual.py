@@ -68,7 +68,7 @@ def test_the_client_reference_has_everything_that_is_exported_and_every_method()
     page = client_reference.page()
     found = headings(page)
     assert set(client.__all__) <= set(found)
-    for method in (name for name in vars(client.Client) if not name.startswith("_")):
+    for method in {name for name in vars(client.Client) if not name.startswith("_")} - client_reference.INTERNAL:
         assert f"Client.{method}" in found
         assert f"SyncClient.{method}" in found or method == "open", method
     assert "gc=False" not in page, "a docstring was inherited from msgspec"

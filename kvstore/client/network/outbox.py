@@ -97,7 +97,8 @@ class FrameOutbox:
 
 def _message(frames: list[bytes]) -> bytes:
     """A MessagePack array of frames that are encoded already."""
-    count = len(frames)
+    if (count := len(frames)) == 1:
+        return _ARRAY_OF_ONE + frames[0]
     if count < 16:
         head = bytes((0x90 | count,))
     elif count < 1 << 16:
