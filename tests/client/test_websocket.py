@@ -69,7 +69,7 @@ async def test_an_endpoint_written_in_another_way_is_the_same_node() -> None:
 
 
 def test_the_synchronous_client_has_the_same_methods() -> None:
-    public = {name for name in vars(Client) if not name.startswith("_")} - {"open"}
+    public = {name for name in vars(Client) if not name.startswith("_")} - {"open", "follow_keyspaces"}
     assert public <= {name for name in vars(SyncClient) if not name.startswith("_")}
 
 

@@ -19,6 +19,7 @@ from kvstore.base.time_corrections import UNCORRECTED
 from kvstore.base.versions import ClusterVersion
 from kvstore.operations import Mutation, ReadOperation, Result, decode_mutations, decode_reads, first_key
 from kvstore.operations.snapshots import SnapshotTaken, TakeMoment, TakeSnapshot
+from kvstore.server.meta.keyspace_names import Matching
 from kvstore.server.metrics import Metrics
 from kvstore.server.resources.long_work import LongWork
 from kvstore.server.service.service import Service
@@ -94,7 +95,7 @@ class FakeRouter:
         self.environment = SimpleNamespace(
             long_work=LongWork(), metrics=Metrics(node="n1", process=False), cluster_version=ClusterVersion(__version__)
         )
-        self.keyspaces = SimpleNamespace(numbers=lambda: self.routes()[1])
+        self.keyspaces = SimpleNamespace(numbers=lambda: self.routes()[1], matching=Matching())
         self.state = Shards(cuts)
         self.known = self.state.routes()  # the router's view, which may be stale
         self.on_call: Callable[[], None] = lambda: None  # called when an operation arrives
