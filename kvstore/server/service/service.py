@@ -50,7 +50,7 @@ from kvstore.server.service.gate import Gate
 from kvstore.server.service.handlers import ATOMIC, HandlerCall, Handlers
 from kvstore.server.service.hidden_shards import HiddenShards, check_changes, shown_result
 from kvstore.server.service.idempotency import checked_result, fingerprint_of
-from kvstore.server.service.key_view import BLIND, KeyView
+from kvstore.server.service.key_view import KeyView
 from kvstore.server.service.lease_owners import Owned, owned_operations
 from kvstore.server.service.protocol import Continue
 from kvstore.server.service.tenants import Bucket
@@ -576,6 +576,10 @@ class Service:
 
     def routing(self, since: int = 0) -> Routes:
         routing = self._router.routing(since)
+        settled, unmatched = self._router.keyspaces.matching
+        if unmatched is not None:
+            numbers = set(routing.keyspaces.values())
+            routing.unmatched, routing.unsettled = tuple(sorted(numbers & unmatched)), tuple(sorted(numbers - settled))
         if self._gate.authorizer is not None and self._caller is not ANONYMOUS:  # acting for a request
             routing = self._gate.authorizer.visible(self._caller, routing)
             routing.routes = [
@@ -585,18 +589,7 @@ class Service:
             ]
         if routing.whole:
             routing.etcd = tuple(filter(self._gate.tenants.is_etcd, routing.keyspaces.values()))
-        self._add_matching(routing)
         return routing
-
-    def _add_matching(self, routing: Routes) -> None:
-        """Say which of the listed keyspaces a worker's pattern may select."""
-        settled, unmatched = self._router.keyspaces.matching
-        if unmatched is None:
-            return
-        numbers, authorizer = set(routing.keyspaces.values()), self._gate.authorizer
-        if authorizer is not None and self._caller is not ANONYMOUS and not routing.filtered:  # a role sees every name
-            unmatched |= {number for number in numbers if authorizer.view(self._caller, number) is BLIND}
-        routing.unmatched, routing.unsettled = tuple(sorted(numbers & unmatched)), tuple(sorted(numbers - settled))
 
     def watch_routes(self, version: int, wake: Callable[[], None], *, seconds: float) -> Callable[[], None]:
         return self._router.watch_routes(version, wake, seconds=seconds)

@@ -20,12 +20,19 @@ from kvstore.wire.stream import Routes
 
 def keyspaces(principal: Principal, routing: Routes) -> Routes:
     """Without the keyspaces that the principal may not know. The bounds are still the real ones."""
-    if principal.role:
+    if principal.role == "admin":
         return routing
+    if principal.role:  # it knows every name, but a worker's pattern selects only what is granted
+        if routing.unmatched is None:
+            return routing
+        ungranted = [number for name, number in routing.keyspaces.items() if not principal.has_grant(name, "read")]
+        return replace(routing, unmatched=tuple(sorted({*routing.unmatched, *ungranted})))
     known = {name: number for name, number in routing.keyspaces.items() if principal.sees(name)}
     numbers = set(known.values())
     kept = [route for route in routing.routes if route.keyspace in numbers]
-    return replace(routing, keyspaces=known, routes=kept, filtered=True)
+    unmatched = routing.unmatched and tuple(sorted(numbers.intersection(routing.unmatched)))
+    unsettled = tuple(sorted(numbers.intersection(routing.unsettled)))
+    return replace(routing, keyspaces=known, routes=kept, filtered=True, unmatched=unmatched, unsettled=unsettled)
 
 
 def routes(principal: Principal, routing: Routes) -> Routes:
