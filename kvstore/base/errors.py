@@ -155,6 +155,18 @@ REASONS: Mapping[str, CodeInfo] = {
         meaning="The id belongs to a workflow run that was started with other arguments.",
         hint="Use another id, or delete that run once it has finished.",
     ),
+    "not_published_yet": replace(
+        CODES[Code.NOT_FOUND],
+        retry=Retry.BACKOFF,
+        retry_after_ms=1_000,
+        meaning="The workflow run has not published this value yet.",
+        hint="Ask again, and add ?wait=SECONDS to wait for the value. A paused run must first be retried.",
+    ),
+    "never_published": replace(
+        CODES[Code.NOT_FOUND],
+        meaning="The workflow run has finished without publishing this value.",
+        hint="Check the value's name, and look at the run's status and timeline.",
+    ),
     "node_unhealthy": replace(
         CODES[Code.CONFLICT],
         meaning="The node is unhealthy, and would pass the leadership on at once.",

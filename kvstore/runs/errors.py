@@ -7,6 +7,18 @@ class RunNotFound(NotFound):
     """No run has this id: it was never started, or has been deleted."""
 
 
+class NotPublishedYet(NotFound):
+    """The run has no value under this name, but has not finished."""
+
+    reason = "not_published_yet"
+
+
+class NeverPublished(NotFound):
+    """The run has finished without publishing a value under this name."""
+
+    reason = "never_published"
+
+
 class ScheduleNotFound(NotFound):
     """No schedule has this name."""
 

@@ -24,6 +24,7 @@ STREAM_POSITION_MAX = 10**9
 CHUNK_EVENTS_MAX = 500  # part of the stored format: a reader looks this far ahead for the key of a position
 JOURNAL_ENTRIES_MAX = 10_000
 ERROR_CHARACTERS_MAX = 4_000  # for the message, and again for the traceback
+WAIT_SECONDS_MAX = 60  # of one HTTP request; proxies end longer ones
 LIST_RUNS_MAX = 1_000
 LIST_SCHEDULES_MAX = 1_000
 CRON_CHARACTERS_MAX = 256  # of a stored schedule's expression, and of its time zone

@@ -7,7 +7,7 @@ from typing import Any
 
 from msgspec.structs import asdict
 
-from kvstore.base.errors import Invalid
+from kvstore.base.errors import Invalid, Unavailable
 from kvstore.base.limits import MIB
 from kvstore.base.time_corrections import Corrections
 from kvstore.base.url_base64 import from_url_base64, to_url_base64
@@ -18,6 +18,7 @@ from kvstore.runs.gates import Gate
 from kvstore.runs.generations import leftover_test
 from kvstore.runs.keys import RunKeys, prefix_end
 from kvstore.runs.limits import LIST_RUNS_MAX
+from kvstore.runs.outcomes import Ending
 from kvstore.runs.records import (
     STATUSES,
     Entry,
@@ -32,12 +33,13 @@ from kvstore.runs.records import (
     with_error,
 )
 from kvstore.runs.rules import GUARD, INPUT, RELEASE
-from kvstore.runs.store import Store, find_readable, require, scan
+from kvstore.runs.store import Store, existing, find, find_readable, require, scan
 from kvstore.runs.tags import checked_tags
 from kvstore.runs.transitions import index_keys
 from kvstore.runs.views import RunDetail, RunInfo, RunPage, SignalInfo, TimelineEntry, info_of, seconds, value_of
 
 DESCRIBE_BYTES_MAX = 4 * MIB  # each of the journal, the inbox and the published values
+DESCRIBE_ATTEMPTS_MAX = 10
 SLOT_HOLDERS_MAX = 10
 LIST_ROUNDS_MAX = 4
 ROUND_KEYS = 64  # per partition
@@ -49,9 +51,30 @@ async def describe(
     *,
     decode: Callable[[bytes | None], Any] = value_of,
     show: Callable[[Failure], Failure] = lambda failure: failure,
+    ending: Ending | None = None,
 ) -> RunDetail:
-    """Raises RunNotFound. The timeline of an unfinished run may be newer than its status."""
-    run, keys = (await require(store, run_id)).run, RunKeys(run_id)
+    """Raises RunNotFound. The timeline of an unfinished run may be newer than its status.
+
+    With the `ending` that a wait has returned, it shows that status and result, even if the run is gone by now.
+    """
+    run = ending[0] if ending else (await require(store, run_id)).run
+    for _ in range(DESCRIBE_ATTEMPTS_MAX):
+        detail = await _describe(store, run, decode, show)
+        now = await find(store, run_id)
+        if now is not None and not now.run.deleting and now.run.created_at == run.created_at:
+            return detail
+        if ending:
+            result = decode(envelope.join(ending[1], run.result_notes)) if run.status == "completed" else None
+            info = info_of(with_error(run, show), store.time_corrections)
+            return RunDetail(**asdict(info), result=result, truncated=True)
+        run = existing(run_id, now).run  # the parts that were read may belong to two runs
+    raise Unavailable(f"run {run_id!r} was replaced during each of {DESCRIBE_ATTEMPTS_MAX} attempts to read it")
+
+
+async def _describe(
+    store: Store, run: Run, decode: Callable[[bytes | None], Any], show: Callable[[Failure], Failure]
+) -> RunDetail:
+    keys = RunKeys(run.id)
     leftover = await _leftovers(store, keys) if run.generation else None
     (
         arguments,

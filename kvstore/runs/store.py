@@ -68,8 +68,12 @@ async def require(store: Store, run_id: str) -> Stored:
 
 def existing(run_id: str, stored: Stored | None) -> Stored:
     if stored is None or stored.run.deleting:
-        raise RunNotFound(f"run {run_id!r} does not exist")
+        raise missing(run_id)
     return stored
+
+
+def missing(run_id: str) -> RunNotFound:
+    return RunNotFound(f"run {run_id!r} does not exist")
 
 
 async def delete_unchanged(store: Store, item: Item) -> None:

@@ -15,13 +15,11 @@ from kvstore.operations import Found, Page
 from kvstore.runs.errors import RunNotFound, UnreadableRecord
 from kvstore.runs.keys import RunKeys, prefix_end
 from kvstore.runs.limits import CHUNK_EVENTS_MAX, STREAM_PAGE_MAX, STREAM_POSITION_MAX
-from kvstore.runs.records import FINISHED, Chunk, Emitted, Run, StreamHead, decode
-from kvstore.runs.store import existing
-from kvstore.runs.transitions import Stored
+from kvstore.runs.records import STOPPED, Chunk, Emitted, Run, StreamHead, decode
+from kvstore.runs.store import missing
 
 Numbered = tuple[int, Emitted]  # an event and its position
 Change = tuple[bytes, bytes | None]  # a key and its new value
-_STOPPED = FINISHED | {"paused"}
 
 
 class Reads(Protocol):
@@ -58,9 +56,9 @@ async def read(store: Reads, run_id: str, name: str, after: int, limit: int = ST
     """The events that follow a position. Raises RunNotFound or UnreadableRecord."""
     keys = RunKeys(run_id)
     start, end = keys.chunk(name, after + 1), keys.chunk(name, after + limit + CHUNK_EVENTS_MAX)
-    run = _run(run_id, await _value(store, keys.record))
+    run = run_of(run_id, await value_at(store, keys.record))
     page = await store.scan_page(start=start, end=end, limit=limit, reverse=False)
-    _run(run_id, await _value(store, keys.record), like=run)  # or a deletion could pass for the end of the stream
+    run_of(run_id, await value_at(store, keys.record), like=run)  # or a deletion could pass for the end of the stream
     events: list[Numbered] = []
     for item in page.items:
         events += _events(item.value, after + len(events))
@@ -91,7 +89,7 @@ class Sieve:
 
     async def read_ahead(self, store: Reads, run_id: str, name: str) -> None:
         """Note the marks up to the stream's current end, without keeping values. Safe to cancel. Raises like `read`."""
-        data = await _value(store, RunKeys(run_id).stream(name))
+        data = await value_at(store, RunKeys(run_id).stream(name))
         head, more = StreamHead() if data is None else decode(StreamHead, data), True
         while more and self._known < head.length - head.unmarked:
             _, events, more = await read(store, run_id, name, self._known)
@@ -171,7 +169,7 @@ class StreamTail:
         self._run = run
         if more:
             return events
-        if run.status in _STOPPED:
+        if run.status in STOPPED:
             self.stopped = run
         elif self._watch is not None:
             self._covered, self._reading = True, False
@@ -191,14 +189,14 @@ class StreamTail:
         key, value = self._changes.popleft()
         if key == self._keys.record:
             try:
-                self._run = _run(self._run_id, value, like=self._run)
+                self._run = run_of(self._run_id, value, like=self._run)
             except RunNotFound:
-                if self._run.status not in _STOPPED:
+                if self._run.status not in STOPPED:
                     await self.close()
                     raise
                 self.stopped = self._run
             # Within one revision the record comes before the chunks, so only a read can tell that none is left.
-            self._reading = self._run.status in _STOPPED
+            self._reading = self._run.status in STOPPED
         elif value is not None and key.startswith(self._chunks):
             return _events(value, self._position)
         return []
@@ -211,14 +209,17 @@ def _events(data: bytes, after: int) -> list[Numbered]:
     return list(enumerate(chunk.events, chunk.first))[after + 1 - chunk.first :]
 
 
-async def _value(store: Reads, key: bytes) -> bytes | None:
+async def value_at(store: Reads, key: bytes) -> bytes | None:
     found = await store.get_record(key)
     return None if found is None else found.value
 
 
-def _run(run_id: str, record: bytes | None, like: Run | None = None) -> Run:
-    run = existing(run_id, None if record is None else Stored.of(record)).run
-    _require_same(run, like)
+def run_of(run_id: str, record: bytes | None, like: Run | None = None) -> Run:
+    """Raises RunNotFound if there is none, or if it has replaced the run `like`."""
+    if record is None or (run := decode(Run, record)).deleting:
+        raise missing(run_id)
+    if like is not None:
+        _require_same(run, like)
     return run
 
 

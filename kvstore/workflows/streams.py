@@ -1,18 +1,17 @@
 """`RunStream`: iterates over a run's stream with either client. The waits last through any outage."""
 
 import asyncio
-import math
 from collections import deque
-from collections.abc import Callable, Sequence
+from collections.abc import Callable
 from typing import Any, Self
 
-from kvstore.client import Client, Found, Page, Watch
+from kvstore.client import Client
 from kvstore.recipes.bridge import Resource
-from kvstore.runs.limits import STREAM_PAGE_MAX
 from kvstore.runs.records import Failure
-from kvstore.runs.streams import Change, Numbered, StreamTail
+from kvstore.runs.streams import Numbered, StreamTail
 from kvstore.runs.views import StreamEvent, event_of
 from kvstore.workflows.errors import STOPPED_BY, StreamReplaced
+from kvstore.workflows.source import ClientSource
 
 
 class RunStream[T](Resource[Any]):
@@ -112,7 +111,7 @@ class RunStream[T](Resource[Any]):
             return
         try:
             async with asyncio.timeout(self._timeout):
-                self._unread.extend(await self._tail.next(_Source(kv)))
+                self._unread.extend(await self._tail.next(ClientSource(kv)))
         except TimeoutError:
             raise TimeoutError(f"{self._subject} had nothing new within {self._timeout:g} s") from None
         if self._tail.stopped is not None:
@@ -144,32 +143,3 @@ class StreamEvents:
 
     async def __anext__(self) -> StreamEvent:
         return await self._stream._anext()
-
-
-class _Source:
-    def __init__(self, kv: Client) -> None:
-        self._kv = kv
-
-    async def get_record(self, key: bytes, /) -> Found | None:
-        return await self._kv.get_record(key, timeout=math.inf)
-
-    async def scan_page(self, *, start: bytes, end: bytes, limit: int, reverse: bool) -> Page:
-        return await self._kv.scan_page(start=start, end=end, limit=limit, reverse=reverse, timeout=math.inf)
-
-    async def watch(self, start: bytes, end: bytes) -> _Changes:
-        return _Changes(await self._kv.watch(start=start, end=end, timeout=math.inf).open())
-
-
-class _Changes:
-    def __init__(self, watch: Watch) -> None:
-        self._watch = watch
-        self._taken: list[Change] = []  # survives a cancellation
-
-    async def next(self) -> Sequence[Change]:
-        while len(self._taken) < STREAM_PAGE_MAX and (event := await self._watch.next(0 if self._taken else None)):
-            self._taken.append((event.key, event.value))
-        taken, self._taken = self._taken, []
-        return taken
-
-    async def close(self) -> None:
-        await self._watch.close()

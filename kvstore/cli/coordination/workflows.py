@@ -127,9 +127,10 @@ async def show(target: Target, run_id: str, waits: bool) -> None:
         run = await queries.describe(client, run_id, decode=exact_value)
         await _warn_without_worker(target, client, run_id, waits=waits)
         if waits:
+            ending = None
             with suppress(TimeoutError):
-                await wait(client, run_id, target.timeout)
-            run = await queries.describe(client, run_id, decode=exact_value)
+                ending = await wait(client, run_id, target.timeout)
+            run = await queries.describe(client, run_id, decode=exact_value, ending=ending)
     if target.json:
         print_json(views.to_json(run))
     else:

@@ -106,7 +106,7 @@ def build_app(
         leases=LeaseEndpoint(service, limits=limits, bodies=bodies),
         snapshots=SnapshotEndpoint(service, limits=limits, bodies=bodies, time_ms=admin.archives.time_ms),
         watch=(watch := WatchEndpoint(service, limits=limits, bodies=bodies, connections_max=connections_max)),
-        workflows=WorkflowEndpoint(service, ranges, limits=limits, bodies=bodies),
+        workflows=WorkflowEndpoint(service, ranges, watch, limits=limits, bodies=bodies),
         run_streams=RunStreamEndpoint(service, ranges, watch, limits=limits, bodies=bodies),
         schedules=ScheduleEndpoint(service, ranges, limits=limits, bodies=bodies),
         backup=BackupEndpoint(

@@ -17,7 +17,7 @@ from kvstore.base.limits import Limits
 from kvstore.server.api.access import AccessControl
 from kvstore.server.api.http.browser_guard import BrowserGuard
 from kvstore.server.api.http.connection import charge_response, read_again
-from kvstore.server.api.http.in_flight import InFlight
+from kvstore.server.api.http.in_flight import WAITED, InFlight
 from kvstore.server.api.http.problems import ProblemResponse, internal_problem, problem, problem_of
 from kvstore.server.api.idempotency import check_key
 from kvstore.server.api.rest.arguments import IDEMPOTENCY_HEADER, timeout_of
@@ -87,7 +87,7 @@ def edge(
             route=_route_of(request),
             status=response.status,
             code=response.code.name if type(response) is ProblemResponse else "OK",
-            seconds=None if _is_stream(response) else now() - started,
+            seconds=None if _is_stream(response) or WAITED in request else now() - started,
         )
         return response
 

@@ -27,6 +27,7 @@ from kvstore.runs.limits import (
     NAME_BYTES_MAX,
     STREAM_PAGE_MAX,
     STREAM_POSITION_MAX,
+    WAIT_SECONDS_MAX,
 )
 from kvstore.runs.records import STATUSES
 from kvstore.server.api.rest.arguments import (
@@ -253,7 +254,7 @@ def _data_parameters(limits: Limits) -> Json:
 
 
 def _workflow_parameters() -> Json:
-    text = {"type": "string", "minLength": 1}
+    text, wait = {"type": "string", "minLength": 1}, {"type": "number", "minimum": 0, "maximum": WAIT_SECONDS_MAX}
     return {
         "runId": _path("id", {**text, "maxLength": ID_BYTES_MAX}, "Run id, percent-encoded, including its slashes."),
         "runStatus": _query("status", {"type": "string", "enum": list(STATUSES)}, "Only runs with this status."),
@@ -264,6 +265,8 @@ def _workflow_parameters() -> Json:
             "NAME=VALUE: only runs with this tag. Repeat the parameter to require several.",
         ),
         "publishedName": _path("name", {**text, "maxLength": NAME_BYTES_MAX}, "The value's name, percent-encoded."),
+        "runWait": _query("wait", wait, "Wait up to this many seconds for the run to finish or pause."),
+        "publishedWait": _query("wait", wait, "Wait up to this many seconds for the first value."),
         "streamName": _path("name", {**text, "maxLength": NAME_BYTES_MAX}, "The stream's name, percent-encoded."),
         "streamAfter": _query(
             "after", {"type": "integer", "minimum": 0, "maximum": STREAM_POSITION_MAX}, "Begin after this position."

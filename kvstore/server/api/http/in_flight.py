@@ -48,3 +48,4 @@ class InFlight:
 
 
 IN_FLIGHT = web.AppKey("in_flight", InFlight)
+WAITED = web.RequestKey("waited", bool)  # set on a long poll, whose duration is not a latency

@@ -6,9 +6,9 @@ from typing import Annotated, Any
 import msgspec
 from msgspec.structs import replace
 
-from kvstore.base.errors import Invalid, NotFound
+from kvstore.base.errors import Invalid
 from kvstore.runs import envelope, json_numbers, records
-from kvstore.runs.keys import RunKeys
+from kvstore.runs.errors import NeverPublished, NotPublishedYet
 from kvstore.runs.limits import (
     CRON_CHARACTERS_MAX,
     DELAY_SECONDS_MAX,
@@ -22,9 +22,10 @@ from kvstore.runs.limits import (
     TAGS_MAX,
 )
 from kvstore.runs.options import StartOptions
+from kvstore.runs.outcomes import Ending, Publication
 from kvstore.runs.queries import describe
 from kvstore.runs.schedules import Definition, Overlap
-from kvstore.runs.store import Store, require
+from kvstore.runs.store import Store
 from kvstore.runs.tags import checked_tags
 from kvstore.runs.views import to_json, value_of
 
@@ -111,16 +112,15 @@ def _payload(value: Any, limit: int) -> bytes:
         raise Invalid(f"the payload cannot be stored: {error}") from None
 
 
-async def published_document(store: Store, run_id: str, name: str) -> Any:
-    key = RunKeys(run_id).published(name)
-    run = (await require(store, run_id)).run
-    if (found := await store.get_record(key)) is None:
-        raise NotFound(f"run {run_id!r} has not published {name!r}; its status is {run.status}")
-    value = value_of(records.decode(records.Published, found.value).value)
-    return {"id": run_id, "status": run.status, "name": name, "value": to_json(value)}
+def published_document(name: str, publication: Publication) -> Any:
+    run, value = publication
+    if value is None:
+        kind = NeverPublished if run.status in records.FINISHED else NotPublishedYet
+        raise kind(f"run {run.id!r} has not published {name!r}; its status is {run.status}")
+    return {"id": run.id, "status": run.status, "name": name, "value": to_json(value_of(value))}
 
 
-async def detail_document(store: Store, run_id: str, *, digits: bool = False) -> Any:
+async def detail_document(store: Store, run_id: str, ending: Ending | None = None, *, digits: bool = False) -> Any:
     """Bounds the payloads and converts the timeline in parts, because this event loop also drives Raft.
 
     `digits` keeps those of long numbers, which only a JSON response can.
@@ -136,7 +136,7 @@ async def detail_document(store: Store, run_id: str, *, digits: bool = False) ->
         left -= size
         return value_of(payload, digits=digits)
 
-    run = await describe(store, run_id, decode=decode)
+    run = await describe(store, run_id, decode=decode, ending=ending)
     body = to_json(replace(run, timeline=[], truncated=run.truncated or omitted))
     for start in range(0, len(run.timeline), _ENTRIES_PER_TURN):
         await asyncio.sleep(0)

@@ -20,6 +20,7 @@ from kvstore.server.api.rest.arguments import (
 from kvstore.server.api.rest.conditions import refuse_conditions
 from kvstore.server.api.rest.keyed_runs import KeyedRunStore
 from kvstore.server.api.rest.ranges import RangeEndpoint
+from kvstore.server.api.rest.run_store import RunSource
 from kvstore.server.meta.policy import Access
 from kvstore.server.service.protocol import DataService
 
@@ -50,6 +51,10 @@ class RunRequests:
         service = self._service.acting_for(caller_of(request))
         service.check_range(keyspace, access, ROOT, prefix_end(ROOT))
         return KeyedRunStore(service, self._ranges, keyspace, timeout_of(request, query, self._limits)), query
+
+    def _source(self, request: web.Request, keyspace: str, query: dict[str, bytes]) -> RunSource:
+        service = self._service.acting_for(caller_of(request))
+        return RunSource(service, self._ranges, keyspace, timeout_of(request, query, self._limits))
 
     async def _body[T](self, request: web.Request, kind: type[T]) -> T:
         data = await self._bodies.read(request, BODY_BYTES_MAX, "body")

@@ -1,19 +1,21 @@
-"""Implements `runs.store.Store` for one request, with its caller's grants and its deadline."""
+"""Implements the stores of `kvstore.runs` for one request, with its caller's grants and its deadline."""
 
 import asyncio
 import secrets
-from collections.abc import Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager
+from functools import partial
 
 from kvstore.base.errors import DiskFull, KVError, Timeout
 from kvstore.base.limits import SESSION_BYTES
 from kvstore.base.time_corrections import Corrections
 from kvstore.operations import Condition, Found, Get, Page, Txn, TxnDone, TxnOperation
 from kvstore.operations.begun_work import only_otherwise
+from kvstore.runs.streams import Change
 from kvstore.server.api.rest.call import single
 from kvstore.server.api.rest.cursors import Span
 from kvstore.server.api.rest.ranges import RangeEndpoint
-from kvstore.server.service.protocol import DataService
+from kvstore.server.service.protocol import DataService, EventSource
 
 
 class RunStore:
@@ -88,3 +90,31 @@ class RunStore:
         if left_ms < 1:
             raise Timeout("the request did not finish in time; raise timeout_ms", definite=True)
         return left_ms
+
+
+class RunSource:
+    """A `runs.streams.Source`. Each read has a deadline of its own. `service` must already act for the caller."""
+
+    def __init__(self, service: DataService, ranges: RangeEndpoint, keyspace: str, timeout_ms: int) -> None:
+        self._store: Callable[[], RunStore] = partial(RunStore, service, ranges, keyspace, timeout_ms)
+        self._watch = partial(service.watch, keyspace, timeout_ms=timeout_ms)
+
+    async def get_record(self, key: bytes, /) -> Found | None:
+        return await self._store().get_record(key)
+
+    async def scan_page(self, *, start: bytes, end: bytes, limit: int, reverse: bool) -> Page:
+        return await self._store().scan_page(start=start, end=end, limit=limit, reverse=reverse)
+
+    async def watch(self, start: bytes, end: bytes) -> _Changes:
+        return _Changes(await self._watch(start, end))
+
+
+class _Changes:
+    def __init__(self, source: EventSource) -> None:
+        self._source = source
+
+    async def next(self) -> Sequence[Change]:
+        return [(event.key, event.value) for event in await self._source.next() if event.type != "progress"]
+
+    async def close(self) -> None:
+        self._source.close()

@@ -6,23 +6,20 @@ Invariant: events are read only as fast as the client takes them.
 """
 
 import asyncio
-from collections.abc import AsyncIterator, Callable, Sequence
+from collections.abc import AsyncIterator
 from contextlib import aclosing
-from functools import partial
 
 import msgspec
 from aiohttp import web
 
 from kvstore.base.errors import KVError
 from kvstore.base.limits import Limits
-from kvstore.operations import Found, Page
 from kvstore.runs import streams
 from kvstore.runs.limits import EVENT_OVERHEAD_BYTES, STREAM_PAGE_MAX, STREAM_POSITION_MAX
 from kvstore.runs.store import require
 from kvstore.runs.views import StreamEnd, StreamEvent, StreamPage, event_of, to_json, value_of
 from kvstore.server.api.http.body import BodyReader
 from kvstore.server.api.http.encoding import document
-from kvstore.server.api.http.identity import caller_of
 from kvstore.server.api.http.problems import problem_of
 from kvstore.server.api.http.sse import KEEPALIVE, RETRY, message
 from kvstore.server.api.rest.arguments import (
@@ -32,13 +29,11 @@ from kvstore.server.api.rest.arguments import (
     integer,
     integer_in,
     segment_of,
-    timeout_of,
 )
 from kvstore.server.api.rest.ranges import RangeEndpoint
 from kvstore.server.api.rest.run_requests import RunRequests, text_of
-from kvstore.server.api.rest.run_store import RunStore
 from kvstore.server.api.rest.watch import CHUNK_BYTES, KEEPALIVE_SECONDS, WatchEndpoint, Write
-from kvstore.server.service.protocol import DataService, EventSource
+from kvstore.server.service.protocol import DataService
 
 
 class RunStreamEndpoint(RunRequests):
@@ -70,8 +65,7 @@ class RunStreamEndpoint(RunRequests):
         if last := request.headers.get("Last-Event-ID"):
             after = integer(last, "Last-Event-ID", low=0, high=STREAM_POSITION_MAX)
         keyspace, (run_id, name) = decode_name(segment_of(request, 3), "keyspace"), _names(request)
-        service = self._service.acting_for(caller_of(request))
-        source = _Source(service, self._ranges, keyspace, timeout_of(request, query, self._limits))
+        source = self._source(request, keyspace, query)
         async with aclosing(_Feed(streams.StreamTail(run_id, name, after), source, after)) as feed:
             await require(store, run_id)
             return await self._watches.serve(request, keyspace, feed.relay, feed.closing)
@@ -108,34 +102,6 @@ class _Feed:
 
     async def aclose(self) -> None:
         await self._tail.close()
-
-
-class _Source:
-    """Each read has a deadline of its own, since the response has none. `service` must already act for the caller."""
-
-    def __init__(self, service: DataService, ranges: RangeEndpoint, keyspace: str, timeout_ms: int) -> None:
-        self._store: Callable[[], RunStore] = partial(RunStore, service, ranges, keyspace, timeout_ms)
-        self._watch = partial(service.watch, keyspace, timeout_ms=timeout_ms)
-
-    async def get_record(self, key: bytes, /) -> Found | None:
-        return await self._store().get_record(key)
-
-    async def scan_page(self, *, start: bytes, end: bytes, limit: int, reverse: bool) -> Page:
-        return await self._store().scan_page(start=start, end=end, limit=limit, reverse=reverse)
-
-    async def watch(self, start: bytes, end: bytes) -> _Changes:
-        return _Changes(await self._watch(start, end))
-
-
-class _Changes:
-    def __init__(self, source: EventSource) -> None:
-        self._source = source
-
-    async def next(self) -> Sequence[streams.Change]:
-        return [(event.key, event.value) for event in await self._source.next() if event.type != "progress"]
-
-    async def close(self) -> None:
-        self._source.close()
 
 
 async def _decoded(events: list[streams.Numbered]) -> AsyncIterator[list[StreamEvent]]:

@@ -9,7 +9,7 @@ Invariant: an event lacks an `id` only if the last one is too long for Last-Even
 
 import asyncio
 import contextlib
-from collections.abc import Awaitable, Callable, Iterable, Iterator, Mapping
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Iterator, Mapping
 from functools import partial
 from typing import Any
 
@@ -21,10 +21,11 @@ from kvstore.base.key_ranges import key_after
 from kvstore.base.limits import KIB, Limits
 from kvstore.operations import check_key
 from kvstore.server.api.http.body import BodyReader, decode_json
-from kvstore.server.api.http.connection import close_on_eof, push
+from kvstore.server.api.http.connection import close_on_eof, push, until_eof
 from kvstore.server.api.http.connection_slots import KEYSPACE_RATIO
 from kvstore.server.api.http.encoding import bytes_field, found_json
 from kvstore.server.api.http.identity import caller_of
+from kvstore.server.api.http.in_flight import WAITED
 from kvstore.server.api.http.large_documents import PIECE_BYTES
 from kvstore.server.api.http.open_files import budget_for, open_files_limit
 from kvstore.server.api.http.problems import problem_of
@@ -104,16 +105,43 @@ class WatchEndpoint:
 
         `relay` writes them, and returns the last message. At shutdown, `closing` gives that, if one may be sent.
         """
-        if self._closed:
-            raise Unavailable(_STOPPING)
-        if not self._shares.allows(keyspace):
-            self._service.count_shed(keyspace, 1)
-            raise ShareExceeded("this node serves no more REST watches of the keyspace", retry_after_ms=5_000)
+        self._admit(keyspace)
         response = event_stream()
         close_on_eof(request)
         with contextlib.suppress(ConnectionError):  # the usual end of a watch
             await self._until_shutdown(request, keyspace, response, relay, closing)
         return response
+
+    @contextlib.asynccontextmanager
+    async def waiting(self, request: web.Request, keyspace: str, seconds: float) -> AsyncIterator[None]:
+        """For a long poll, which counts as one of the keyspace's watches.
+
+        The block ends early, without an error, after `seconds`, once the client has left, and at shutdown.
+        """
+        self._admit(keyspace)
+        request[WAITED] = True
+        with contextlib.suppress(TimeoutError):
+            async with self._counted(keyspace), until_eof(request), asyncio.timeout(seconds):
+                yield
+
+    def _admit(self, keyspace: str) -> None:
+        if self._closed:
+            raise Unavailable(_STOPPING)
+        if not self._shares.allows(keyspace):
+            self._service.count_shed(keyspace, 1)
+            raise ShareExceeded("this node serves no more REST watches of the keyspace", retry_after_ms=5_000)
+
+    @contextlib.asynccontextmanager
+    async def _counted(self, keyspace: str) -> AsyncIterator[None]:
+        """Raises TimeoutError at shutdown."""
+        async with asyncio.timeout(None) as scope:
+            self._streams[scope] = None
+            self._shares.add(keyspace, 1)
+            try:
+                yield
+            finally:
+                del self._streams[scope]
+                self._shares.add(keyspace, -1)
 
     async def close(self, _: web.Application) -> None:
         if not self._closed:
@@ -139,11 +167,8 @@ class WatchEndpoint:
         relay: Callable[[Write], Awaitable[bytes]],
         closing: Callable[[KVError], bytes | None],
     ) -> None:
-        scope = asyncio.timeout(None)
-        self._streams[scope] = None
-        self._shares.add(keyspace, 1)
         try:
-            async with scope:
+            async with self._counted(keyspace):
                 await response.prepare(request)
                 await response.write_eof(await relay(partial(push, request, response, keyspace)))
         except TimeoutError:
@@ -155,9 +180,6 @@ class WatchEndpoint:
                         return await response.write_eof(last)
             if transport is not None:
                 reset(transport)
-        finally:
-            del self._streams[scope]
-            self._shares.add(keyspace, -1)
         return None
 
 

@@ -4,6 +4,7 @@ Invariant: runs are read and written as the caller, so these routes allow nothin
 """
 
 import secrets
+from collections.abc import Awaitable, Callable
 from functools import partial
 
 import msgspec
@@ -12,27 +13,42 @@ from msgspec import UNSET
 from msgspec.structs import replace
 
 from kvstore.base.errors import Invalid
+from kvstore.base.limits import Limits
 from kvstore.base.time_corrections import UNCORRECTED
 from kvstore.runs import control, fork, queries, traces
-from kvstore.runs.limits import LIST_RUNS_MAX
+from kvstore.runs.limits import LIST_RUNS_MAX, WAIT_SECONDS_MAX
+from kvstore.runs.outcomes import Outcome
 from kvstore.runs.records import Run
+from kvstore.runs.streams import Source
 from kvstore.runs.tags import parse_tags
 from kvstore.runs.transitions import new_run
 from kvstore.runs.views import to_json
+from kvstore.server.api.http.body import BodyReader
 from kvstore.server.api.http.encoding import Format, document, format_of
 from kvstore.server.api.http.identity import caller_of
 from kvstore.server.api.rest.arguments import (
+    decode_name,
     decode_percent,
     flag_in,
     integer_in,
     segment_of,
     session_of,
+    wait_in,
 )
+from kvstore.server.api.rest.ranges import RangeEndpoint
 from kvstore.server.api.rest.run_documents import ForkRun, SignalRun, StartRun, detail_document, published_document
 from kvstore.server.api.rest.run_requests import PAGE_DEFAULT, RunRequests, text_of
+from kvstore.server.api.rest.watch import WatchEndpoint
+from kvstore.server.service.protocol import DataService
 
 
 class WorkflowEndpoint(RunRequests):
+    def __init__(
+        self, service: DataService, ranges: RangeEndpoint, watches: WatchEndpoint, *, limits: Limits, bodies: BodyReader
+    ) -> None:
+        super().__init__(service, ranges, limits=limits, bodies=bodies)
+        self._watches = watches
+
     async def listing(self, request: web.Request) -> web.Response:
         texts: list[bytes] = []
         store, query = self._begin(request, "read", "status", "name", "tag", "cursor", "limit", tag=texts)
@@ -42,14 +58,26 @@ class WorkflowEndpoint(RunRequests):
         return document(request, to_json(await queries.list_runs(store, tags=tags, limit=limit, **filters)))
 
     async def show(self, request: web.Request) -> web.Response:
-        store, _ = self._begin(request, "read")
-        digits = format_of(request) is Format.JSON
-        return document(request, await detail_document(store, _run_id(request), digits=digits))
+        store, query = self._begin(request, "read", "wait")
+        run_id, digits = _run_id(request), format_of(request) is Format.JSON
+        ending = await self._wait(request, query, Outcome(run_id).ending)
+        return document(request, await detail_document(store, run_id, ending, digits=digits))
 
     async def published(self, request: web.Request) -> web.Response:
-        store, _ = self._begin(request, "read")
-        name = text_of(decode_percent(segment_of(request, 6), "name"), "name")
-        return document(request, await published_document(store, _run_id(request), name))
+        store, query = self._begin(request, "read", "wait")
+        outcome, name = Outcome(_run_id(request)), text_of(decode_percent(segment_of(request, 6), "name"), "name")
+        found = await self._wait(request, query, partial(outcome.published, name=name))
+        return document(request, published_document(name, found or await outcome.read_published(store, name)))
+
+    async def _wait[T](
+        self, request: web.Request, query: dict[str, bytes], wait: Callable[[Source], Awaitable[T]]
+    ) -> T | None:
+        """None if the request has no ?wait=, or if that ends first. The request's timeout applies to each read."""
+        if seconds := wait_in(query, WAIT_SECONDS_MAX):
+            keyspace = decode_name(segment_of(request, 3), "keyspace")
+            async with self._watches.waiting(request, keyspace, seconds):
+                return await wait(self._source(request, keyspace, query))
+        return None
 
     async def start(self, request: web.Request) -> web.Response:
         store, _ = self._begin(request, "write")
