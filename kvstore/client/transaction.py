@@ -5,6 +5,7 @@ Invariant: each attempt has its own object, which refuses all use once the funct
 
 import inspect
 from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Generator, Iterable, Iterator
+from functools import cached_property
 from operator import index
 from typing import Any, NoReturn, Protocol, Self, Unpack, cast
 
@@ -14,6 +15,7 @@ from kvstore.client.dispatch.submitter import Submitter
 from kvstore.client.features.conditional import make_put
 from kvstore.client.features.folders import ChildOptions, plan
 from kvstore.client.features.workspace import ChildCursor, Cursor, Workspace, check_read_count
+from kvstore.client.joined import Joined
 from kvstore.client.keys import (
     Bound,
     Key,
@@ -68,6 +70,10 @@ class _Attempt:
     ) -> None:
         """Delete a range, named as in `Client.delete_range`. The commit raises TooLarge if it has over 1,000 keys."""
         self._active().delete_range(*range_to_delete(prefix, start, end, everything=all))
+
+    @cached_property
+    def _joined(self) -> Joined:
+        return Joined(self._call, self._active)
 
     def _require_keyspace(self, submitter: Submitter) -> None:
         """For whatever keeps its keys in another client's keyspace. Raises Invalid, now or before the commit."""
@@ -159,6 +165,16 @@ class Transaction(_Attempt):
         work = read()
         self._unawaited.add(work)
         return work
+
+    def _join[T](self, work: Callable[[Joined], Coroutine[Any, Any, T]]) -> Coroutine[Any, Any, T]:
+        """Run a library's part of the transaction. As with a read, nothing commits if the caller forgets `await`."""
+
+        async def run() -> T:
+            self._unawaited.discard(started)
+            return await work(self._joined)
+
+        self._unawaited.add(started := run())
+        return started
 
     async def _run[T](self, function: Callable[[Transaction], Awaitable[T] | T]) -> T:
         running = RunningFunction(self._call.submitter.dispatcher, self._workspace)
@@ -258,6 +274,9 @@ class SyncTransaction(_Attempt):
         checked = list(map(checked_key, keys_of(keys)))
         missing = self._missing(checked)
         return self._read(checked, missing, self._thread.call(self._call.fetch(missing)) if missing else [])
+
+    def _join[T](self, work: Callable[[Joined], Coroutine[Any, Any, T]]) -> T:
+        return self._thread.call(work(self._joined))
 
     def _run[T](self, function: Callable[[SyncTransaction], T]) -> T:
         running = RunningFunction(self._call.submitter.dispatcher, self._workspace)

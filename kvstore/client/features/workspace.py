@@ -50,6 +50,8 @@ class RangeSet:
 
 
 class Workspace:
+    _counts: tuple[Put, ...] = ()  # each raises the version of its key, so they are not merged as other writes are
+
     def __init__(self) -> None:
         self._records: dict[bytes, Found | None] = {}  # as fetched
         self._present: list[bytes] = []  # the fetched keys that exist, sorted
@@ -114,9 +116,26 @@ class Workspace:
             return
         for key in _between(self.written(), start, end):
             del self._writes[key]
+        self._counts = tuple(one for one in self._counts if not _between([one.key], start, end))
         self._check_room()
         self.range_deletes.append(DeleteRange(0, start, end))
         self._deleted.add(start, end)
+
+    def tally(self, key: bytes) -> tuple[int, int]:
+        """The version of a fetched key, which the commit does not validate, and what `count` has added to it."""
+        record = None if key in self._deleted else self._records.get(key)
+        return 0 if record is None else record.version, sum(one.key == key for one in self._counts)
+
+    def count(self, key: bytes, limit: int, *, room: int) -> None:
+        """Add 1 to the version of an empty key. Others who do so conflict only if the version would pass `limit`.
+
+        Raises TooLarge, and then changes nothing, unless `room` further writes fit too.
+        """
+        if len(self.operations()) + 1 + room > TXN_OPERATIONS_MAX:
+            raise TooLarge(f"a transaction may write at most {TXN_OPERATIONS_MAX} keys and ranges")
+        if key not in self._deleted:
+            self._joined["count", key] = Compare(key, "version", "<", limit - self.tally(key)[1])
+        self._counts += (Put(0, key, b""),)
 
     def written(self) -> list[bytes]:
         return sorted(self._writes)
@@ -131,7 +150,7 @@ class Workspace:
         return self._read.keys() & self._writes.keys()
 
     def operations(self) -> list[TxnOperation]:
-        return [*self.range_deletes, *self._writes.values()]
+        return [*self.range_deletes, *self._writes.values(), *self._counts]
 
     def conditions(self) -> list[Condition]:
         keys = [key for key in self._read if key not in self.scanned]
