@@ -5,8 +5,11 @@ Invariant: an unknown outcome reaches the caller, who may repeat the call with t
 """
 
 from collections.abc import Callable, Iterator
+from contextlib import suppress
 
-from kvstore.base.errors import TooLarge, Unavailable
+from msgspec.structs import replace
+
+from kvstore.base.errors import KVError, TooLarge, Unavailable
 from kvstore.operations import Compare, Delete, DeleteRange, Found, Get, Put, TxnDone, TxnOperation
 from kvstore.runs import inputs
 from kvstore.runs.errors import RunConflict, UnreadableRecord
@@ -16,7 +19,7 @@ from kvstore.runs.keys import RunKeys, escape_name, prefix_end
 from kvstore.runs.limits import PAYLOAD_BYTES_MAX, SIGNAL_BYTES_MAX, SIGNALS_MAX
 from kvstore.runs.records import FINISHED, Failure, Message, Refusal, Run, decode, encode
 from kvstore.runs.retry import plan_retry
-from kvstore.runs.store import Store, find, require
+from kvstore.runs.store import Attempt, Store, existing, find, require
 from kvstore.runs.transitions import (
     Stored,
     Transition,
@@ -72,9 +75,7 @@ async def signal(
     If there is no such run, the signal's transaction also creates `start`, which is a new run and its input.
     That input is not compared with an existing run's, since any sender may be the first.
     """
-    escape_name(name, "signal name")
-    _check_size("signal", value, SIGNAL_BYTES_MAX)
-    keys, message = RunKeys(run_id), Message("signal", now, signal_id, name, value, noted=True)
+    keys, message = RunKeys(run_id), new_signal(name, value, signal_id, now)
     key, count = keys.signal(signal_id), Put(0, keys.signals, b"")
     new = Transition([Compare(key, "version", "==", 0)], [])
     for _ in _attempts(run_id):
@@ -94,29 +95,83 @@ async def signal(
             if old := await store.get_record(key):
                 _check_repeat(run_id, message, old.value)
                 return False
-            raise RunConflict(f"run {run_id!r} cannot receive signals: its status is {stored.run.status}")
+            raise _closed(stored.run)
         has_room = Compare(keys.signals, "version", "<", SIGNALS_MAX + stored.run.signals_read)
         counted = Transition([Compare(keys.closed, "version", "==", 0), has_room], [count])
         done = await store.txn(*new | deliver(stored, message) | counted, [Get(0, key)])
         if done.failed == 0 and isinstance(earlier := done.results[0], Found):
-            if why := _check_repeat(run_id, message, earlier.value).error:
-                raise RunConflict(
-                    f"run {run_id!r} rejected the signal with this id, and keeps it for code that can read it. "
-                    f"A corrected value needs another id: {why.message}"
-                )
+            _check_not_rejected(run_id, _check_repeat(run_id, message, earlier.value))
             break
         if done.failed == 2:
-            raise RunConflict(f"run {run_id!r} cannot receive signals: it has begun to roll back")
+            raise _closed(stored.run)
         if done.failed == 3:
-            if not await _note_refusal(store, stored, now):
-                continue
-            raise TooLarge(
-                f"run {run_id!r} has reached the limit of {SIGNALS_MAX} signals. "
-                "It accepts more only after its code has read them and called continue_as_new"
-            )
+            note = _note_refusal(stored, await store.get_record(keys.refused), now)
+            if note is None or await _commit(store, note):
+                raise _full(run_id)
+            continue
         if done.failed != 1:
             break
     return done.failed is None
+
+
+async def signal_in(txn: Attempt, run_id: str, message: Message, *, may_repeat: bool) -> bool:
+    """As `signal`, in a caller's transaction. Without `may_repeat`, the signal's id is known to be new.
+
+    Invariant: the count of signals is not read, so only a change of the run's status conflicts with the transaction.
+    Invariant: a run's signals in one transaction have rising times, which is how its inbox orders them.
+    """
+    keys = RunKeys(run_id)
+    key = keys.signal(message.id)
+    await txn.fetch([keys.record, keys.closed, keys.signals, *([key, keys.seen] if may_repeat else [])])
+    stored = existing(run_id, (record := txn.read(keys.record)) and Stored.of(record.value))
+    run = stored.run
+    if may_repeat:
+        if run.signals_read and (seen := txn.read(keys.seen)) and key in Seen(seen.value):
+            return False
+        if found := txn.read(key):
+            earlier = _check_repeat(run_id, message, found.value)
+            if run.status not in FINISHED:
+                _check_not_rejected(run_id, earlier)
+            return False
+    if run.status in FINISHED or txn.read(keys.closed):
+        raise _closed(run)
+    (received, sent), limit = txn.tally(keys.signals), SIGNALS_MAX + run.signals_read
+    if received + sent >= limit:
+        if received >= limit:
+            await txn.fetch([keys.refused])
+            if note := _note_refusal(stored, txn.read(keys.refused), txn.now):
+                with suppress(KVError):  # its outcome must not pass for the transaction's. The next sender tries again
+                    await txn.commit_apart(*note)
+        raise _full(run_id)
+    txn.write(deliver(stored, replace(message, sent_at=txn.now + sent)).then, keys.signals, limit)
+    return True
+
+
+def new_signal(name: str, value: bytes, signal_id: str, now: int) -> Message:
+    """Raises Invalid or TooLarge."""
+    escape_name(name, "signal name")
+    _check_size("signal", value, SIGNAL_BYTES_MAX)
+    return Message("signal", now, signal_id, name, value, noted=True)
+
+
+def _closed(run: Run) -> RunConflict:
+    why = f"its status is {run.status}" if run.status in FINISHED else "it has begun to roll back"
+    return RunConflict(f"run {run.id!r} cannot receive signals: {why}")
+
+
+def _full(run_id: str) -> TooLarge:
+    return TooLarge(
+        f"run {run_id!r} has reached the limit of {SIGNALS_MAX} signals. "
+        "It accepts more only after its code has read them and called continue_as_new"
+    )
+
+
+def _check_not_rejected(run_id: str, earlier: Message) -> None:
+    if earlier.error:
+        raise RunConflict(
+            f"run {run_id!r} rejected the signal with this id, and keeps it for code that can read it. "
+            f"A corrected value needs another id: {earlier.error.message}"
+        )
 
 
 def _check_repeat(run_id: str, signal: Message, stored: bytes) -> Message:
@@ -126,13 +181,13 @@ def _check_repeat(run_id: str, signal: Message, stored: bytes) -> Message:
     return earlier
 
 
-async def _note_refusal(store: Store, stored: Stored, now: int) -> bool:
-    """Tell the run that it misses signals, so that it pauses unless it makes room. False if the record has changed."""
-    run, key = stored.run, RunKeys(stored.run.id).refused
-    if (found := await store.get_record(key)) and decode(Refusal, found.value).concerns(run):
-        return True
-    note = Transition([], [Put(0, key, encode(Refusal(run.generation, run.retries, now)))])
-    return await _commit(store, note | wake(stored, now))
+def _note_refusal(stored: Stored, noted: Found | None, now: int) -> Transition | None:
+    """Tells the run that it misses signals, so that it pauses unless it makes room. None if it knows already."""
+    run = stored.run
+    if noted and decode(Refusal, noted.value).concerns(run):
+        return None
+    note = Put(0, RunKeys(run.id).refused, encode(Refusal(run.generation, run.retries, now)))
+    return Transition([], [note]) | wake(stored, now)
 
 
 async def cancel(store: Store, run_id: str, *, now: int, check: Check = lambda _: None, force: bool = False) -> bool:

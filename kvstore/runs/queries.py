@@ -145,8 +145,9 @@ async def _read[R: Record](
             break
         if not (leftover and leftover(item.key)):
             items.append(item)
-    items.sort(key=lambda item: item.create_revision)
-    records = {item.key: record for item in items if (record := try_decode(kind, item.value))}
+    decoded = [(item, record) for item in items if (record := try_decode(kind, item.value))]
+    decoded.sort(key=lambda one: (one[0].create_revision, one[1].sent_at if isinstance(one[1], Message) else 0))
+    records = {item.key: record for item, record in decoded}
     return records, size <= DESCRIBE_BYTES_MAX and len(records) == len(items)
 
 

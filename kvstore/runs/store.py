@@ -1,7 +1,9 @@
 """Reads the keys of a run."""
 
-from collections.abc import AsyncIterator, Callable, Iterable
+from bisect import insort
+from collections.abc import AsyncIterator, Callable, Iterable, Sequence
 from dataclasses import dataclass, field
+from operator import attrgetter
 from typing import Protocol
 
 from kvstore.base.time_corrections import Corrections
@@ -11,6 +13,8 @@ from kvstore.runs.generations import leftover_test
 from kvstore.runs.keys import RunKeys, prefix_end, unescape
 from kvstore.runs.records import Entry, Message, Published, StreamHead, decode
 from kvstore.runs.transitions import Stored, unchanged
+
+_SENT_AT = attrgetter("sent_at")
 
 
 class Store(Protocol):
@@ -28,6 +32,29 @@ class Store(Protocol):
     async def txn(
         self, conditions: Iterable[Condition], then: Iterable[TxnOperation], otherwise: Iterable[TxnOperation], /
     ) -> TxnDone: ...
+
+
+class Attempt(Protocol):
+    """One attempt of a caller's transaction."""
+
+    @property
+    def now(self) -> int:
+        """The store's time when this was first asked."""
+
+    async def fetch(self, keys: Iterable[bytes]) -> None:
+        """Must precede `read` and `tally` of these keys."""
+
+    def read(self, key: bytes) -> Found | None:
+        """It sees the attempt's writes, and the commit validates it."""
+
+    def tally(self, key: bytes) -> tuple[int, int]:
+        """The key's stored version, which the commit does not validate, and how often this attempt has counted it."""
+
+    def write(self, operations: Sequence[TxnOperation], counted: bytes, limit: int) -> None:
+        """Also adds 1 to the version of `counted`. The commit fails if that would pass `limit`. Raises TooLarge."""
+
+    async def commit_apart(self, conditions: list[Condition], then: list[TxnOperation]) -> None:
+        """Commit at once, whatever becomes of the attempt."""
 
 
 async def scan(
@@ -88,20 +115,22 @@ class Contents:
     is_closed: bool = False  # to signals
     owner: Item | None = None  # its create_revision is the token for `fence=`
     journal: dict[str, Entry] = field(default_factory=dict)  # by position
-    inbox: list[Message] = field(default_factory=list)  # in order of arrival
+    inbox: list[Message] = field(default_factory=list)  # in order of arrival, and within a transaction by `sent_at`
     published: dict[str, tuple[int, int, int]] = field(default_factory=dict)  # the stamp of each name's value
     streams: dict[str, StreamHead] = field(default_factory=dict)  # by name
 
     @classmethod
     def of(cls, keys: RunKeys, items: Iterable[Item]) -> Contents:
         """Raises UnreadableRecord."""
-        contents = cls()
+        contents, revision, tied = cls(), 0, 0
         for item in sorted(without_leftovers(keys, items), key=lambda item: item.create_revision):
             if item.key.startswith(keys.journal):
                 entry = decode(Entry, item.value)
                 contents.journal[entry.position] = entry
             elif item.key.startswith(keys.inbox):
-                contents.inbox.append(decode(Message, item.value))
+                if item.create_revision != revision:
+                    revision, tied = item.create_revision, len(contents.inbox)
+                insort(contents.inbox, decode(Message, item.value), lo=tied, key=_SENT_AT)
             elif item.key == keys.input:
                 contents.input = item.value
             elif item.key == keys.owner:

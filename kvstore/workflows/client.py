@@ -107,9 +107,7 @@ class Workflows[C: Client | SyncClient](Recipe[C]):
         tags: Mapping[str, str] | None = None,
     ) -> Coroutine[Any, Any, str] | str:
         """As `start`, but the run starts only if the transaction commits."""
-        if not isinstance(txn, Transaction | SyncTransaction):
-            raise TypeError(f"expected the transaction that transact() passes, not {type(txn).__name__}")
-        self._check_keyspace(txn)
+        self._check_joins(txn)
         run, arguments = self._prepare(workflow, args, id, options := StartOptions(priority, delay, tags))
         run = tracing.linked(run)  # no span of its own, because a transaction may run several times
 
@@ -254,6 +252,29 @@ class Workflows[C: Client | SyncClient](Recipe[C]):
             message = f"the signal may have been sent: send it again with the signal id {signal_id!r}"
             raise type(error)(message, definite=False, detail=signal_id) from error
 
+    @overload
+    def signal_in(
+        self, txn: Transaction, id: str, name: str, value: Any = None, *, signal_id: str | None = None
+    ) -> Coroutine[Any, Any, bool]: ...
+    @overload
+    def signal_in(
+        self, txn: SyncTransaction, id: str, name: str, value: Any = None, *, signal_id: str | None = None
+    ) -> bool: ...
+    def signal_in(
+        self,
+        txn: Transaction | SyncTransaction,
+        id: str,
+        name: str,
+        value: Any = None,
+        *,
+        signal_id: str | None = None,
+    ) -> Coroutine[Any, Any, bool] | bool:
+        """As `signal`, but only if the transaction commits. A run gets a transaction's signals in order."""
+        self._check_joins(txn)
+        data = self._payloads.encode(value, f"the value of signal {name!r}", SIGNAL_BYTES_MAX)
+        message = control.new_signal(name, data, self._random_id() if signal_id is None else signal_id, 0)
+        return txn._join(partial(control.signal_in, run_id=id, message=message, may_repeat=signal_id is not None))
+
     @bridged
     async def cancel(self, kv: Client, id: str, *, force: bool = False) -> bool:
         """Request cancellation, without waiting for it. Returns False if the run has already finished.
@@ -376,6 +397,12 @@ class Workflows[C: Client | SyncClient](Recipe[C]):
     async def delete_schedule(self, kv: Client, name: str) -> bool:
         """Delete a schedule, and return whether it existed. The runs that it has started remain, and continue."""
         return await schedule_control.delete(kv, name)
+
+    def _check_joins(self, txn: Transaction | SyncTransaction) -> None:
+        """Either kind of transaction will do, whichever client this object has."""
+        if not isinstance(txn, Transaction | SyncTransaction):
+            raise TypeError(f"expected the transaction that transact() passes, not {type(txn).__name__}")
+        self._check_keyspace(txn)
 
     async def _start_time(self, kv: Client, workflow: object, run_id: str) -> int:
         """Invariant: a run that may have a limit is dated after the runs that this object has started before."""
