@@ -1,17 +1,22 @@
-"""Places orders whose outcomes are known in advance, and compares the shop's keys with them."""
+"""Places orders whose outcomes are known in advance, and compares the shop's keys and the runs' signals with them."""
 
 import asyncio
 import random
 from collections import Counter
 from collections.abc import Iterator
+from contextlib import suppress
+from functools import partial
+from itertools import batched
 from typing import NamedTuple, TextIO
 
-from kvstore.client import Client, KVError, Watch
-from kvstore.workflows import RunCancelled, RunFailed, RunPaused, Workflows
+from kvstore.client import Client, KVError, Transaction, Watch
+from kvstore.workflows import RunCancelled, RunFailed, RunNotFound, RunPaused, Workflows
 
 ACCOUNTS = 997  # customers, and items: orders share them, but no key is hot
 OPENING_AMOUNT = 10**9
 COUNTERS = "shop/orders/"
+DECISIONS = "shop/decisions/"
+CHECKS_AT_ONCE = 32
 
 
 class Scenario(NamedTuple):
@@ -29,12 +34,17 @@ DECLINED = Scenario("declined", "Refused", ("reserve", "release"))
 SCENARIOS = (APPROVED, REJECTED, EXPIRED, CANCELLED, DECLINED, *[APPROVED] * 5)
 
 
+class _Withdrawn(Exception):
+    """Abandons a transaction."""
+
+
 class Order:
     def __init__(self, number: int) -> None:
         self.id = f"order-{number:06}"
         self.scenario = SCENARIOS[number % len(SCENARIOS)]
         self.account = f"{number % ACCOUNTS:03}"
         self.price = 2 * OPENING_AMOUNT if self.scenario is DECLINED else 1 + number % 89
+        self.hesitates = number % 3 == 0
         self.charged = asyncio.Event()
 
 
@@ -95,7 +105,27 @@ class Orders:
         if order.scenario is CANCELLED:
             await self._runs.cancel(order.id)
         elif order.scenario in (APPROVED, REJECTED):
-            await self._runs.signal(order.id, "approval", order.scenario is APPROVED)
+            if order.hesitates:
+                with suppress(_Withdrawn):
+                    await self._kv.transact(partial(self._decide, order, withdraw=True))
+            await self._kv.transact(partial(self._decide, order))
+
+    async def _decide(self, order: Order, txn: Transaction, *, withdraw: bool = False) -> None:
+        """Count the decision and tell the run. One that is withdrawn is the opposite, and must leave no trace."""
+        key = DECISIONS + order.id
+        txn.put(key, str(int(await txn.get(key) or 0) + 1))
+        await self._runs.signal_in(txn, order.id, "approval", (order.scenario is APPROVED) != withdraw)
+        if withdraw:
+            raise _Withdrawn
+
+    async def _signal_violation(self, order: Order) -> str | None:
+        """Each decision that was counted is one signal, which the run has read."""
+        try:
+            signals = [(one.value, one.consumed) for one in (await self._runs.describe(order.id)).signals]
+        except RunNotFound:
+            signals = []
+        expected = [(order.scenario is APPROVED, True)] * (order.scenario in (APPROVED, REJECTED))
+        return None if signals == expected else f"signal: {order.id} has {signals}, expected {expected}"
 
     async def _outcome(self, order: Order) -> str:
         try:
@@ -121,10 +151,14 @@ class Orders:
             if (outcome := self.outcomes.get(order.id, "unfinished")) != order.scenario.outcome:
                 found.append(f"outcome: {order.id} is {outcome}, expected {order.scenario.outcome}")
             expected.update(f"{COUNTERS}{order.id}/{action}" for action in order.scenario.effects)
+            if order.scenario in (APPROVED, REJECTED):
+                expected[DECISIONS + order.id] = 1
             if order.scenario is APPROVED:
                 expected[f"shop/stock/{order.account}"] -= 1
                 expected[f"shop/shipped/{order.account}"] += 1
                 expected[f"shop/balance/{order.account}"] -= order.price
+        for orders in batched(self._orders.values(), CHECKS_AT_ONCE, strict=False):
+            found += filter(None, await asyncio.gather(*map(self._signal_violation, orders)))
         stored = Counter({item.key.decode(): int(item.value) async for item in self._kv.scan(prefix="shop/")})
         self.effects = sum(count for key, count in stored.items() if key.startswith(COUNTERS))
         wrong = sorted(key for key in {*expected, *stored} if stored[key] != expected[key])
