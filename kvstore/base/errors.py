@@ -153,7 +153,7 @@ REASONS: Mapping[str, CodeInfo] = {
     "other_arguments": replace(
         CODES[Code.CONFLICT],
         meaning="The id belongs to a workflow run that was started with other arguments.",
-        hint="Use another id, or delete that run once it has finished.",
+        hint="Use another id, or reuse_id once that run has finished.",
     ),
     "not_published_yet": replace(
         CODES[Code.NOT_FOUND],

@@ -1,4 +1,4 @@
-"""Starts, signals, cancels, retries and deletes runs.
+"""Starts, replaces, signals, cancels, retries and deletes runs.
 
 Invariant: each write is conditional on the record from which it was planned.
 Invariant: an unknown outcome reaches the caller, who may repeat the call with the same run id and signal id.
@@ -40,9 +40,12 @@ FORCED = "force"  # the id of a request to cancel that gives up the code, its st
 Check = Callable[[Run], None]  # raises to refuse the record on which a change would be conditional
 
 
-async def start(store: Store, run: Run, arguments: bytes) -> bool:
+async def start(store: Store, run: Run, arguments: bytes, *, reuse_id: bool = False) -> bool:
     """Return whether the run is new. Raises RunConflict if its id was used for another workflow or other arguments."""
-    return is_new(run, arguments, await try_start(store, run, arguments), inputs.differ_without_hints)
+    done = await try_start(store, run, arguments)
+    if reuse_id:
+        done = await reuse(store, run, arguments, done)
+    return is_new(run, arguments, done, inputs.differ_without_hints)
 
 
 async def try_start(store: Store, run: Run, arguments: bytes, *reads: Get) -> TxnDone:
@@ -50,6 +53,46 @@ async def try_start(store: Store, run: Run, arguments: bytes, *reads: Get) -> Tx
     _check_size("input", arguments, PAYLOAD_BYTES_MAX)
     plan = create(run, arguments)
     return await store.txn(plan.conditions, [*plan.then, *reads], [Get(0, key) for key in inputs.keys_to_read(run.id)])
+
+
+async def reuse(store: Store, run: Run, arguments: bytes, done: TxnDone) -> TxnDone:
+    """Follows `try_start`, and replaces the run that has the id if that has finished. Pass the outcome to `is_new`."""
+    for _ in _attempts(run.id):
+        if done.failed is None:
+            break
+        found = done.results[0]
+        assert isinstance(found, Found)
+        old = Stored.of(found.value)
+        if old.run.status not in FINISHED or old.run.nonce == run.nonce:  # a call never replaces its own run
+            break
+        if await _replace(store, old, run, create(succeeding(old.run, run), arguments)):
+            return TxnDone(None, [])
+        done = await try_start(store, run, arguments)
+    return done
+
+
+def succeeding(old: Run, new: Run) -> Run:
+    """Readers tell the runs of one id apart by their times of creation, since each generation has its own nonce."""
+    if 0 <= old.created_at - new.created_at < 1_000:
+        return replace(new, created_at=old.created_at + 1, updated_at=old.created_at + 1)
+    return new
+
+
+def removal(run: Run) -> list[TxnOperation]:
+    """Deletes a run, unless it has too many keys for one transaction."""
+    keys = RunKeys(run.id)
+    return [*_unindex(keys, run), _delete_group(keys)]
+
+
+async def _replace(store: Store, old: Stored, new: Run, creation: Transition) -> bool:
+    """Returns whether `creation` has committed. A run that is too large for that transaction is only deleted."""
+    try:
+        return await _commit(store, Transition([old.unchanged()], [*removal(old.run), *creation.then]))
+    except TooLarge:
+        if await _commit(store, creation):  # it raises if the new run is what is too large, and the old one then stays
+            return True
+        await _delete(store, RunKeys(new.id), old, new.created_at)
+        return False
 
 
 def is_new(run: Run, arguments: bytes, done: TxnDone, differ: inputs.Differ) -> bool:
@@ -69,32 +112,31 @@ async def signal(
     signal_id: str,
     now: int,
     start: tuple[Run, bytes] | None = None,
+    reuse_id: bool = False,
 ) -> bool:
     """Return False if the run already has a signal with this id, even if the run has finished since.
 
     If there is no such run, the signal's transaction also creates `start`, which is a new run and its input.
-    That input is not compared with an existing run's, since any sender may be the first.
+    That input is not compared with an existing run's, since any sender may be the first. With `reuse_id`, `start` also
+    replaces a finished run that lacks the signal.
     """
     keys, message = RunKeys(run_id), new_signal(name, value, signal_id, now)
     key, count = keys.signal(signal_id), Put(0, keys.signals, b"")
     new = Transition([Compare(key, "version", "==", 0)], [])
     for _ in _attempts(run_id):
-        if start is None:
-            stored = await require(store, run_id)
-        elif (found := await find(store, run_id)) is not None:
-            inputs.check_workflow(start[0], (stored := found).run)
-        else:
-            _check_size("input", start[1], PAYLOAD_BYTES_MAX)
-            inbox = Transition([], [Put(0, key, encode(message)), Put(0, keys.wake, b""), count])
-            if await _commit(store, create(*start) | inbox):
+        stored = await (require(store, run_id) if start is None else find(store, run_id))
+        replaces = reuse_id and stored is not None and stored.run.status in FINISHED
+        if stored is not None:
+            if start is not None and not replaces:
+                inputs.check_workflow(start[0], stored.run)
+            if await _had_signal(store, stored.run, message):
+                return False
+        if start is not None and (stored is None or replaces):
+            if await _start_with(store, message, *start, stored):
                 return True
             continue
-        if stored.run.signals_read and (seen := await store.get_record(keys.seen)) and key in Seen(seen.value):
-            return False
+        assert stored is not None
         if stored.run.status in FINISHED:
-            if old := await store.get_record(key):
-                _check_repeat(run_id, message, old.value)
-                return False
             raise _closed(stored.run)
         has_room = Compare(keys.signals, "version", "<", SIGNALS_MAX + stored.run.signals_read)
         counted = Transition([Compare(keys.closed, "version", "==", 0), has_room], [count])
@@ -112,6 +154,30 @@ async def signal(
         if done.failed != 1:
             break
     return done.failed is None
+
+
+async def _had_signal(store: Store, run: Run, message: Message) -> bool:
+    """Whether an earlier generation has read it, or a finished run has it. A delivery looks for any other itself."""
+    keys = RunKeys(run.id)
+    key = keys.signal(message.id)
+    if run.signals_read and (seen := await store.get_record(keys.seen)) and key in Seen(seen.value):
+        return True
+    if run.status in FINISHED and (old := await store.get_record(key)):
+        _check_repeat(run.id, message, old.value)
+        return True
+    return False
+
+
+async def _start_with(store: Store, message: Message, run: Run, arguments: bytes, old: Stored | None) -> bool:
+    """Create a run that has a signal, in place of the finished run `old`, if any. False if the record has changed."""
+    _check_size("input", arguments, PAYLOAD_BYTES_MAX)
+    keys = RunKeys(run.id)
+    inbox = Transition(
+        [], [Put(0, keys.signal(message.id), encode(message)), Put(0, keys.wake, b""), Put(0, keys.signals, b"")]
+    )
+    if old is None:
+        return await _commit(store, create(run, arguments) | inbox)
+    return await _replace(store, old, run, create(succeeding(old.run, run), arguments) | inbox)
 
 
 async def signal_in(txn: Attempt, run_id: str, message: Message, *, may_repeat: bool) -> bool:
@@ -260,7 +326,7 @@ async def _delete(store: Store, keys: RunKeys, stored: Stored, now: int) -> bool
     if run.status not in FINISHED:
         guard |= await _cancel_in_parent(store, run, now)
     try:
-        return await _commit(store, guard | Transition([], [*_unindex(keys, run), _delete_group(keys)]))
+        return await _commit(store, guard | Transition([], removal(run)))
     except TooLarge:
         # The mark prevents a retry with half a journal. If this caller dies, retention completes the deletion.
         marked = with_status(run, "cancelled", now, deleting=True, expires_at=now)

@@ -64,7 +64,7 @@ def check_repeat(run: Run, arguments: bytes, stored: Sequence[bytes | None], dif
     first = zeroth if existing.generation else latest  # workers before 0.7.0 do not keep it
     if first is not None and first != arguments and differ(First(first, existing.noted), arguments):
         raise OtherArguments(
-            f"run {run.id!r} was started with other arguments: use another id, or delete that run once it has finished"
+            f"run {run.id!r} was started with other arguments: use another id, or reuse_id once that run has finished"
         )
 
 

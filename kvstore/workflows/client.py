@@ -9,14 +9,25 @@ from typing import Any, overload
 from msgspec import UNSET, UnsetType
 from msgspec.structs import replace
 
-from kvstore.client import Client, Invalid, KVError, Put, SyncClient, SyncTransaction, Transaction, TxnDone
+from kvstore.client import (
+    Client,
+    Delete,
+    DeleteRange,
+    Invalid,
+    KVError,
+    Put,
+    SyncClient,
+    SyncTransaction,
+    Transaction,
+    TxnDone,
+)
 from kvstore.recipes.arguments import checked_timeout
 from kvstore.recipes.bridge import Recipe, bridged
 from kvstore.runs import control, envelope, fork, inputs, queries, schedule_control, transitions
 from kvstore.runs.keys import RunKeys
 from kvstore.runs.limits import LIST_RUNS_MAX, LIST_SCHEDULES_MAX, SIGNAL_BYTES_MAX
 from kvstore.runs.options import StartOptions
-from kvstore.runs.records import Failure, Run, Status
+from kvstore.runs.records import FINISHED, Failure, Run, Status
 from kvstore.runs.schedules import Definition, Overlap, ScheduleKeys
 from kvstore.runs.transitions import create, new_run
 from kvstore.runs.views import RunDetail, RunInfo, RunPage, ScheduleDetail, ScheduleInfo, SchedulePage
@@ -70,6 +81,7 @@ class Workflows[C: Client | SyncClient](Recipe[C]):
         priority: int = 0,
         delay: Duration | None = None,
         tags: Mapping[str, str] | None = None,
+        reuse_id: bool = False,
     ) -> str:
         """Start a run and return its id, which is random by default.
 
@@ -78,17 +90,25 @@ class Workflows[C: Client | SyncClient](Recipe[C]):
 
         If the id exists, nothing changes; if it was used for another workflow or other arguments, this raises
         RunConflict. After an unknown outcome, the error's `detail` is the id with which to repeat the call.
+
+        With `reuse_id=True`, a finished run that has the id is replaced, even by a call that repeats its start.
         """
         run, arguments = self._prepare(workflow, args, id, options := StartOptions(priority, delay, tags))
         run = _dated(run, options, await self._start_time(kv, workflow, run.id))
         try:
             with tracing.starting(run) as run:
-                control.is_new(run, arguments, await self._create(kv, run, arguments), self._differ(workflow, args))
+                done = await self._create(kv, run, arguments)
+                if done.failed is not None:
+                    done = await control.reuse(kv, run, arguments, done) if reuse_id else done
+                    control.is_new(run, arguments, done, self._differ(workflow, args))
             self._latest_start = max(self._latest_start, run.created_at)
         except KVError as error:
             if error.definite:
                 raise
-            message = f"run {run.id!r} may have started: start it again with this id"
+            advice = "start it again with this id"
+            if reuse_id:
+                advice = "look at it before you start it again, since reuse_id would replace it once it has finished"
+            message = f"run {run.id!r} may have started: {advice}"
             raise type(error)(message, definite=False, detail=run.id) from error
         if len(self._unawaited) >= UNAWAITED_MAX:
             self._unawaited.clear()
@@ -105,32 +125,41 @@ class Workflows[C: Client | SyncClient](Recipe[C]):
         priority: int = 0,
         delay: Duration | None = None,
         tags: Mapping[str, str] | None = None,
+        reuse_id: bool = False,
     ) -> Coroutine[Any, Any, str] | str:
-        """As `start`, but the run starts only if the transaction commits."""
+        """As `start`, but the run starts only if the transaction commits.
+
+        The commit raises TooLarge if `reuse_id` would replace a run of over 1,000 keys. Delete such a run first.
+        """
         self._check_joins(txn)
         run, arguments = self._prepare(workflow, args, id, options := StartOptions(priority, delay, tags))
         run = tracing.linked(run)  # no span of its own, because a transaction may run several times
 
         keys = inputs.keys_to_read(run.id)
 
-        def write() -> str:
+        def write(record: bytes | None) -> bool:
+            old = transitions.Stored.of(record).run if reuse_id and record is not None else None
+            if record is not None and (old is None or old.status not in FINISHED):
+                return False
             now, sequence = self._sequence.date(self._now())
-            for put in create(replace(_dated(run, options, now), sequence=sequence + 1), arguments).then:
-                assert isinstance(put, Put)
-                txn.put(put.key, put.value)
-            return run.id
+            new = replace(_dated(run, options, now), sequence=sequence + 1)
+            if old is None:
+                _write(txn, create(new, arguments).then)
+            else:
+                _write(txn, [*control.removal(old), *create(control.succeeding(old, new), arguments).then])
+            return True
 
         def repeat(stored: Sequence[bytes | None]) -> str:
             inputs.check_repeat(run, arguments, stored, self._differ(workflow, args))
             return run.id
 
         async def write_after(txn: Transaction, record: Coroutine[Any, Any, bytes | None]) -> str:
-            return write() if await record is None else repeat(await txn.get_many(keys))
+            return run.id if write(await record) else repeat(await txn.get_many(keys))
 
         if isinstance(txn, Transaction):
             # The read begins here, so that the transaction refuses to commit if the caller forgets `await`.
             return write_after(txn, txn.get(keys[0]))
-        return write() if txn.get(keys[0]) is None else repeat(txn.get_many(keys))
+        return run.id if write(txn.get(keys[0])) else repeat(txn.get_many(keys))
 
     @typed_result
     @bridged
@@ -227,16 +256,20 @@ class Workflows[C: Client | SyncClient](Recipe[C]):
         *,
         signal_id: str | None = None,
         start: tuple[Any, ...] | None = None,
+        reuse_id: bool = False,
     ) -> bool:
         """Send a signal, which is kept until the run waits for it. Raises RunConflict if the run has finished.
 
-        With `start=(workflow, *args)`, a run that does not exist is started in the same transaction.
+        With `start=(workflow, *args)`, a run that does not exist is started in the same transaction. With
+        `reuse_id=True`, it also replaces one that has finished.
 
         Returns False if the run already received `signal_id`. After an unknown outcome, the error's `detail` is the
         `signal_id` with which to repeat the call.
         """
         if start is not None and not (isinstance(start, tuple) and start):
             raise TypeError(f"start must be a tuple of a workflow and its arguments, not {start!r:.60}")
+        if reuse_id and start is None:
+            raise TypeError("reuse_id needs start=, which names the run that replaces a finished one")
         data = self._payloads.encode(value, f"the value of signal {name!r}", SIGNAL_BYTES_MAX)
         signal_id = self._random_id() if signal_id is None else signal_id
         now, new = await (_stamp(kv, id) if start is None else self._start_time(kv, start[0], id)), None
@@ -245,7 +278,7 @@ class Workflows[C: Client | SyncClient](Recipe[C]):
             new = tracing.linked(_dated(run, options, now)), arguments
             self._latest_start = max(self._latest_start, now)
         try:
-            return await control.signal(kv, id, name, data, signal_id=signal_id, now=now, start=new)
+            return await control.signal(kv, id, name, data, signal_id=signal_id, now=now, start=new, reuse_id=reuse_id)
         except KVError as error:
             if error.definite:
                 raise
@@ -481,6 +514,18 @@ async def _time(kv: Client, key: bytes) -> int:
     await kv.get_record(key)
     local, estimate = local + kv.time_corrections.last.offset_ms / 1000, kv.time()
     return int((local if 0 < local - estimate <= TRAILING_SECONDS_MAX else estimate) * 1000)
+
+
+def _write(txn: Transaction | SyncTransaction, operations: Sequence[object]) -> None:
+    for one in operations:
+        match one:
+            case Put():
+                txn.put(one.key, one.value)
+            case Delete():
+                txn.delete(one.key)
+            case _:
+                assert isinstance(one, DeleteRange)
+                txn.delete_range(one.start, one.end)
 
 
 def _dated(run: Run, options: StartOptions, now: int) -> Run:

@@ -25,6 +25,7 @@ class Options(TypedDict, total=False):
     priority: int
     delay: Duration | None
     tags: Mapping[str, str] | None
+    reuse_id: bool
 
 
 class _Start(Protocol):

@@ -74,12 +74,15 @@ workflows.add_command(schedules)
 @click.option("--priority", type=int, default=0, show_default=True, help="Runs with a higher one go first.")
 @click.option("--delay", type=parse_delay, metavar="TIME", help="Begin after TIME, such as 30, 30s or 5m.")
 @tag_option("A tag by which to list the run.")
+@click.option("--reuse-id", is_flag=True, help="If the run with this --id has finished, replace it.")
 @kvctl_command
 async def start(target: Target, name: str, run_id: str | None, arguments: list[Any] | None, **options: Any) -> None:
     """Start a run of the workflow NAME, and print its id.
 
     Exits with 4 if the id was used for another workflow or another input.
     """
+    if options["reuse_id"] and run_id is None:
+        raise click.UsageError("--reuse-id needs --id")
     async with connect(target) as (client, runs):
         run_id = await runs.start(name, *arguments or (), id=run_id, **options)
         if target.json:
@@ -176,6 +179,7 @@ async def stream(target: Target, run_id: str, name: str, after: int) -> None:
 @click.option("--signal-id", metavar="ID", help="The run ignores further signals with this id.")
 @click.option("--start", metavar="WORKFLOW", help="If the run does not exist, start it together with the signal.")
 @click.option("--start-input", metavar="JSON", type=parse_json, help="That workflow's one argument.")
+@click.option("--reuse-id", is_flag=True, help="With --start: if the run has finished, replace it.")
 @kvctl_command
 async def signal(
     target: Target,
@@ -185,17 +189,20 @@ async def signal(
     signal_id: str | None,
     start: str | None,
     start_input: list[Any] | None,
+    reuse_id: bool,
 ) -> None:
     """Send the signal NAME, which is kept until the run waits for it.
 
     Exits with 4 if the run has finished. If the value does not fit the type that the run waits for, the run rejects
     the signal and keeps waiting: `show` prints the reason.
     """
-    if start_input and start is None:
-        raise click.UsageError("--start-input needs --start")
+    if (start_input or reuse_id) and start is None:
+        raise click.UsageError(f"{'--start-input' if start_input else '--reuse-id'} needs --start")
     new = None if start is None else (start, *(start_input or ()))
     async with connect(target) as (client, runs):
-        sent = await runs.signal(run_id, name, value[0] if value else None, signal_id=signal_id, start=new)
+        sent = await runs.signal(
+            run_id, name, value[0] if value else None, signal_id=signal_id, start=new, reuse_id=reuse_id
+        )
         print_outcome(target, {"id": run_id, "sent": sent}, "sent" if sent else "already sent")
         await _warn_without_worker(target, client, run_id)
 

@@ -9,8 +9,8 @@ Invariant: a stored result may be that of another attempt's transaction, so only
 
 from collections.abc import Awaitable, Callable, Iterable
 
-from kvstore.base.errors import DiskFull, SessionExpired
-from kvstore.operations import Condition, Get, Txn, TxnDone, TxnOperation, first_key
+from kvstore.base.errors import DiskFull, SessionExpired, TooLarge
+from kvstore.operations import Condition, Get, Put, Txn, TxnDone, TxnOperation, first_key
 from kvstore.operations.two_phase import Committed
 from kvstore.runs.errors import RunNotFound
 from kvstore.runs.keys import RunKeys
@@ -28,22 +28,29 @@ class KeyedRunStore(RunStore):
 
     _session = b""
     _prefix = b""
-    _refused = b""
+    _writes = b""
     _seq = 1
     _applied = False
     _dropped: SessionExpired | None = None  # the earlier attempt's result is gone, so it may have committed
 
     async def once(
-        self, session: bytes, run_id: str, perform: Callable[[], Awaitable[bool]], *, repeated: bool
+        self,
+        session: bytes,
+        run_id: str,
+        perform: Callable[[], Awaitable[bool]],
+        *,
+        repeated: bool,
+        writes: bytes = b"",
     ) -> bool:
         """The result of `perform`, which is True if it commits. After an earlier commit, the result is `repeated`.
 
         With `repeated` False, `perform` still runs, without writing, since it may have a conflict to report.
+        With `writes`, only a transaction that stores a key with this prefix counts. Others note that a run has refused
+        a signal, or delete a run that is too large to be replaced at once.
         """
         if not session:
             return await perform()
-        keys = RunKeys(run_id)
-        self._session, self._prefix, self._refused = session, keys.prefix, keys.refused
+        self._session, self._prefix, self._writes = session, RunKeys(run_id).prefix, writes
         await self._recall()
         try:
             if not (self._applied and repeated):
@@ -75,8 +82,8 @@ class KeyedRunStore(RunStore):
         self, conditions: Iterable[Condition], then: Iterable[TxnOperation], otherwise: Iterable[TxnOperation], /
     ) -> TxnDone:
         conditions, then, otherwise = list(conditions), list(then), list(otherwise)
-        # The note that a run has refused a signal must not count as the signal.
-        if not (self._session and conditions and then) or first_key(then[0]) == self._refused:
+        counts = not self._writes or any(type(one) is Put and one.key.startswith(self._writes) for one in then)
+        if not (self._session and conditions and then and counts):
             return await super().txn(conditions, then, otherwise)
         if not (self._applied or first_key(conditions[0]).startswith(self._prefix)):
             return await super().txn(conditions, then, otherwise)  # a large fork is first stored under its own id
@@ -88,6 +95,10 @@ class KeyedRunStore(RunStore):
                     done = await self._commit(txn, self._session, _REQUEST)
                 except DiskFull as error:  # if a condition fails, the request needs no room
                     full = error
+                except TooLarge:  # which uses up the number only if the shard has stored it
+                    await self._recall()
+                    if not self._applied:
+                        raise
                 else:
                     self._seq += 1
                     if done.failed is None:

@@ -38,7 +38,10 @@ TagValue = Annotated[str, msgspec.Meta(max_length=TAG_VALUE_BYTES_MAX)]
 
 
 class StartRun(msgspec.Struct, forbid_unknown_fields=True):
-    """`input` is the workflow's only argument. Use `args` instead for several. `delay` is in seconds."""
+    """`input` is the workflow's only argument. Use `args` instead for several. `delay` is in seconds.
+
+    With `reuse_id`, the run replaces a finished one that has its id.
+    """
 
     name: Name
     id: Id | msgspec.UnsetType = msgspec.UNSET
@@ -47,6 +50,7 @@ class StartRun(msgspec.Struct, forbid_unknown_fields=True):
     priority: Annotated[int, msgspec.Meta(ge=-PRIORITY_MAX, le=PRIORITY_MAX)] = 0
     delay: Annotated[float, msgspec.Meta(ge=0, le=DELAY_SECONDS_MAX)] = 0
     tags: Annotated[dict[Name, TagValue], msgspec.Meta(max_length=TAGS_MAX)] = {}
+    reuse_id: bool = False
 
     def options(self) -> StartOptions:
         return StartOptions(self.priority, self.delay, self.tags)

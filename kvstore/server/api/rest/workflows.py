@@ -16,6 +16,7 @@ from kvstore.base.errors import Invalid
 from kvstore.base.limits import Limits
 from kvstore.base.time_corrections import UNCORRECTED
 from kvstore.runs import control, fork, queries, traces
+from kvstore.runs.keys import RunKeys
 from kvstore.runs.limits import LIST_RUNS_MAX, WAIT_SECONDS_MAX
 from kvstore.runs.outcomes import Outcome
 from kvstore.runs.records import Run
@@ -83,8 +84,9 @@ class WorkflowEndpoint(RunRequests):
         store, _ = self._begin(request, "write")
         default_id, body = _default_id(request), await self._body(request, StartRun)
         run = self._new_run(request, body.id or default_id, body)
-        start = partial(control.start, store, run, body.payload())
-        created = await store.once(_session(request, "start", run.id, run.name), run.id, start, repeated=False)
+        start = partial(control.start, store, run, body.payload(), reuse_id=body.reuse_id)
+        session = _session(request, "start", run.id, run.name)
+        created = await store.once(session, run.id, start, repeated=False, writes=RunKeys(run.id).input)
         return document(request, {"id": run.id, "created": created}, status=201 if created else 200)
 
     async def signal(self, request: web.Request) -> web.Response:
@@ -95,10 +97,10 @@ class WorkflowEndpoint(RunRequests):
             if (body.start.id or run_id) != run_id:
                 raise Invalid("the id in start differs from the one in the path: omit it")
             start = self._new_run(request, run_id, body.start), body.start.payload()
-        send = partial(
-            control.signal, store, run_id, body.name, body.payload(), signal_id=signal_id, now=self._now(), start=start
-        )
-        created = await store.once(_session(request, "signal", run_id, signal_id), run_id, send, repeated=False)
+        send = partial(control.signal, store, run_id, body.name, body.payload(), signal_id=signal_id, now=self._now())
+        send = partial(send, start=start, reuse_id=isinstance(body.start, StartRun) and body.start.reuse_id)
+        session = _session(request, "signal", run_id, signal_id)
+        created = await store.once(session, run_id, send, repeated=False, writes=RunKeys(run_id).sent_signals)
         return document(request, {"id": run_id, "signal_id": signal_id, "created": created})
 
     async def cancel(self, request: web.Request) -> web.Response:
