@@ -1,4 +1,4 @@
-"""Locks, leader election, service discovery and queues. See docs/recipes.md and docs/queues.md.
+"""Locks, leader election, service discovery, local copies and queues. See docs/recipes.md and docs/queues.md.
 
 Read first: ticket (the queue behind Lock and Election), bridge (one implementation for Client and SyncClient),
 partition (the stored form of a Queue).
@@ -11,6 +11,7 @@ from kvstore.recipes.consumer_loop import ConsumerLoop
 from kvstore.recipes.election import Election, Leader
 from kvstore.recipes.lock import Lock
 from kvstore.recipes.partition import ClaimLost, Message
+from kvstore.recipes.prefix_view import observe
 from kvstore.recipes.queue import DeadLetter, Queue, QueueCounts
 from kvstore.recipes.registry import Registration, Registry
 from kvstore.recipes.ticket import JoinTimeout, LockLost, LockTimeout
@@ -32,4 +33,5 @@ __all__ = [
     "Registration",
     "Registry",
     "View",
+    "observe",
 ]

@@ -7,7 +7,7 @@ from kvstore.client import Client, Event, Item, SyncClient
 from kvstore.recipes.bridge import bridged, bridged_open
 from kvstore.recipes.lock import Contender
 from kvstore.recipes.ticket import queue_of
-from kvstore.recipes.view import View
+from kvstore.recipes.view import ComputedView, View
 
 
 @dataclass(frozen=True)
@@ -42,7 +42,7 @@ class Election[C: Client | SyncClient](Contender[C]):
 
     def observe(self) -> View[C, Leader | None]:
         """Return a live view of the leader."""
-        return View(self._kv, self._prefix, self._leader_of)
+        return ComputedView(self._kv, self._prefix, self._leader_of)
 
     def _leader_of(self, records: Iterable[Item | Event]) -> Leader | None:
         queue = queue_of(self._prefix, records)

@@ -13,7 +13,7 @@ from kvstore.recipes.arguments import checked_name, encoded
 from kvstore.recipes.bridge import Recipe, Resource, bridged
 from kvstore.recipes.local_copy import follow
 from kvstore.recipes.tasks import first, spawn, stop, while_leased
-from kvstore.recipes.view import View
+from kvstore.recipes.view import ComputedView, View
 
 RETRY_SECONDS = 0.1
 RETRY_SECONDS_MAX = 5.0
@@ -43,7 +43,7 @@ class Registry[C: Client | SyncClient](Recipe[C]):
 
     def observe(self) -> View[C, dict[str, bytes]]:
         """Return a live view of the instances."""
-        return View(self._kv, self._prefix, self._instances_of)
+        return ComputedView(self._kv, self._prefix, self._instances_of)
 
     def _instances_of(self, records: Iterable[Item | Event]) -> dict[str, bytes]:
         pairs = sorted((one.key.removeprefix(self._prefix), one.value or b"") for one in records)

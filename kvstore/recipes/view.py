@@ -1,6 +1,7 @@
 """A value that is computed from the keys of a prefix and kept current in the background."""
 
 import asyncio
+from abc import abstractmethod
 from collections.abc import Callable, Iterable
 from typing import Self
 
@@ -17,13 +18,9 @@ class View[C: Client | SyncClient, T](Resource[C]):
     Iteration yields the current value and then each new one. A slow reader skips to the latest.
     """
 
-    _value: T
-
-    def __init__(self, kv: C, prefix: bytes, compute: Callable[[Iterable[Event]], T]) -> None:
+    def __init__(self, kv: C) -> None:
         super().__init__(kv)
-        self._prefix = prefix
-        self._compute = compute
-        self._task: asyncio.Task[Records] | None = None
+        self._task: asyncio.Task[None] | None = None
         self._changed = asyncio.Event()
         self._version = self._yielded = 0
 
@@ -32,7 +29,7 @@ class View[C: Client | SyncClient, T](Resource[C]):
         """The last known value, without a request. Raises the KVError that ended the watch, if any."""
         if not self._running() or not self._version:
             raise RuntimeError("the view is closed")
-        return self._value
+        return self._latest()
 
     @bridged
     async def wait_for(self, kv: Client, condition: Callable[[T], object], timeout: float | None = None) -> T:
@@ -40,7 +37,7 @@ class View[C: Client | SyncClient, T](Resource[C]):
         async with asyncio.timeout(checked_timeout(timeout)):
             while not condition(self.current):
                 await self._changed.wait()
-        return self._value
+        return self._latest()
 
     def __iter__(self) -> Self:
         return self
@@ -61,7 +58,7 @@ class View[C: Client | SyncClient, T](Resource[C]):
         while self._running():
             if self._yielded != self._version:
                 self._yielded = self._version
-                return self._value
+                return self._latest()
             await self._changed.wait()
         raise StopAsyncIteration
 
@@ -75,7 +72,7 @@ class View[C: Client | SyncClient, T](Resource[C]):
     async def _open(self, kv: Client) -> None:
         if self._task is not None:
             raise RuntimeError("a view can be opened only once")
-        self._task = spawn(follow(kv, self._update, prefix=self._prefix, timeout=None))
+        self._task = spawn(self._follow(kv))
         self._task.add_done_callback(lambda _: self._notify())
         try:
             await self._changed.wait()
@@ -88,14 +85,42 @@ class View[C: Client | SyncClient, T](Resource[C]):
         if self._task is not None:
             await stop(self._task)
 
-    def _update(self, records: Records) -> bool:
-        value = self._compute(records.values())
-        if not self._version or value != self._value:
-            self._value = value
-            self._version += 1
-            self._notify()
-        return False
+    @abstractmethod
+    async def _follow(self, kv: Client) -> None:
+        """Keep the value current, and call `_advance` for the first one and for each change."""
+
+    @abstractmethod
+    def _latest(self) -> T:
+        """Any thread may call this."""
+
+    def _advance(self) -> None:
+        self._version += 1
+        self._notify()
 
     def _notify(self) -> None:
         self._changed.set()
         self._changed.clear()
+
+
+class ComputedView[C: Client | SyncClient, T](View[C, T]):
+    """Computes its value from all the records after each change, so they must be few."""
+
+    _value: T
+
+    def __init__(self, kv: C, prefix: bytes, compute: Callable[[Iterable[Event]], T]) -> None:
+        super().__init__(kv)
+        self._prefix = prefix
+        self._compute = compute
+
+    async def _follow(self, kv: Client) -> None:
+        await follow(kv, self._update, prefix=self._prefix, timeout=None)
+
+    def _latest(self) -> T:
+        return self._value
+
+    def _update(self, records: Records) -> bool:
+        value = self._compute(records.values())
+        if not self._version or value != self._value:
+            self._value = value
+            self._advance()
+        return False

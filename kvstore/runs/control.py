@@ -189,7 +189,8 @@ async def signal_in(txn: Attempt, run_id: str, message: Message, *, may_repeat: 
     keys = RunKeys(run_id)
     key = keys.signal(message.id)
     await txn.fetch([keys.record, keys.closed, keys.signals, *([key, keys.seen] if may_repeat else [])])
-    stored = existing(run_id, (record := txn.read(keys.record)) and Stored.of(record.value))
+    record = txn.read(keys.record)
+    stored = existing(run_id, None if record is None else Stored.of(record.value))
     run = stored.run
     if may_repeat:
         if run.signals_read and (seen := txn.read(keys.seen)) and key in Seen(seen.value):

@@ -74,6 +74,16 @@ class Event(msgspec.Struct, gc=False, eq=False):
             position.advance(start, key_after(self.key), upto, after=after)
         return encode_token(self._trail.origin, position)
 
+    def _has_one_revision(self) -> bool:
+        """For a progress event: whether all watched keys are as of the same revision."""
+        return len(self._trail.position(self._steps)) == 1
+
+    def _has_reached(self, token: str) -> bool:
+        """For a progress event: whether no key lacks a change that precedes this token of the same range."""
+        position, goal = self._trail.position(self._steps), decode_token(token)[1]
+        pieces = goal.within(b"", b"")
+        return all(at >= revision for start, end, revision in pieces for _, _, at in position.within(start, end))
+
     def __repr__(self) -> str:
         return f"Event(type={self.type!r}, key={self.key!r}, value={self.value!r}, mod_revision={self.mod_revision})"
 

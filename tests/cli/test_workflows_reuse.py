@@ -7,7 +7,7 @@ import pytest
 from tests.cli.conftest import Kvctl
 
 
-@pytest.mark.medium
+@pytest.mark.slow
 def test_a_start_or_a_signal_replaces_only_a_finished_run(ctl: Kvctl) -> None:
     def shown() -> tuple[str, object]:
         run = json.loads(ctl("workflows", "show", "reused", "-o", "json").stdout)
