@@ -11,7 +11,7 @@ from contextlib import suppress
 from dataclasses import dataclass
 from typing import Any, Concatenate, Self, cast, overload
 
-from kvstore.client import Client, DiskFull, SyncClient, SyncTransaction, Transaction
+from kvstore.client import Client, DiskFull, Event, SyncClient, SyncTransaction, Transaction
 
 
 @dataclass(frozen=True)
@@ -108,6 +108,23 @@ def check_may_write(kv: Client) -> None:
 async def probe_room(kv: Client, refusal: DiskFull, key: bytes) -> None:
     """Raise what the refused write would get now, without making it."""
     await kv._probe_room(refusal, key)
+
+
+def join[T](
+    txn: Transaction | SyncTransaction, work: Callable[[Any], Coroutine[Any, Any, T]]
+) -> Coroutine[Any, Any, T] | T:
+    """Run `work` on the transaction's event loop, with the attempt: see `kvstore.client.joined`."""
+    return txn._join(work)
+
+
+def has_one_revision(progress: Event) -> bool:
+    """Whether all watched keys are as of the same revision."""
+    return progress._has_one_revision()
+
+
+def has_reached(progress: Event, token: str) -> bool:
+    """Whether the watch has delivered every change that precedes a token of the same range."""
+    return progress._has_reached(token)
 
 
 async def _after[T](read: Awaitable[object], work: Callable[[], Awaitable[T]]) -> T:

@@ -10,6 +10,7 @@ from functools import partial
 from typing import Protocol
 
 from kvstore.client import Client, Compacted, Event, InvalidResumeToken, Watch
+from kvstore.recipes.bridge import has_one_revision, has_reached
 
 RELIST_SECONDS = 0.05
 BACKLOG_EVENTS = 1_000  # a longer backlog is reported in steps
@@ -77,7 +78,7 @@ async def _list(events: Watch, records: Copy, present: Callable[[], Awaitable[st
     while True:
         if (event := await events.next()) is None or _take(records, event):
             continue
-        if present is None or event._has_one_revision() or event._has_reached(goal := goal or await present()):
+        if present is None or has_one_revision(event) or has_reached(event, goal := goal or await present()):
             return
 
 

@@ -22,7 +22,7 @@ from kvstore.client import (
     TxnDone,
 )
 from kvstore.recipes.arguments import checked_timeout
-from kvstore.recipes.bridge import Recipe, bridged
+from kvstore.recipes.bridge import Recipe, bridged, join
 from kvstore.runs import control, envelope, fork, inputs, queries, schedule_control, transitions
 from kvstore.runs.keys import RunKeys
 from kvstore.runs.limits import LIST_RUNS_MAX, LIST_SCHEDULES_MAX, SIGNAL_BYTES_MAX
@@ -306,7 +306,7 @@ class Workflows[C: Client | SyncClient](Recipe[C]):
         self._check_joins(txn)
         data = self._payloads.encode(value, f"the value of signal {name!r}", SIGNAL_BYTES_MAX)
         message = control.new_signal(name, data, self._random_id() if signal_id is None else signal_id, 0)
-        return txn._join(partial(control.signal_in, run_id=id, message=message, may_repeat=signal_id is not None))
+        return join(txn, partial(control.signal_in, run_id=id, message=message, may_repeat=signal_id is not None))
 
     @bridged
     async def cancel(self, kv: Client, id: str, *, force: bool = False) -> bool:
