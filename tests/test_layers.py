@@ -13,7 +13,7 @@ from pathlib import Path
 import pytest
 
 ROOT = Path(__file__).parent.parent
-SHARED = ("base", "system", "operations", "wire", "runs", "storage", "backup_format")
+SHARED = ("base", "system", "operations", "wire", "runs", "queues", "storage", "backup_format")
 MAY_IMPORT = {
     # Shared formats
     "base": (),
@@ -21,6 +21,7 @@ MAY_IMPORT = {
     "operations": ("base",),
     "wire": ("base", "operations"),
     "runs": ("base", "operations"),
+    "queues": ("base", "operations", "wire"),
     "storage": ("base", "system", "operations", "raft"),
     "backup_format": ("base", "system", "operations", "storage"),
     # A node
@@ -28,7 +29,7 @@ MAY_IMPORT = {
     "node": (*SHARED, "server"),
     # Client libraries
     "client": ("base", "operations", "wire"),
-    "recipes": ("system", "client"),
+    "recipes": ("system", "queues", "client"),
     "workflows": ("runs", "client", "recipes"),
     # Backup programs
     "remote": ("base", "system", "client"),
@@ -193,8 +194,8 @@ def test_scheduling_is_pure() -> None:
         ("jepsen/checker", r"kvstore|raft|jepsen\.(?!checker)"),
         ("jepsen", "tests"),
         ("benchmarks", "tests"),
-        # Only the client's public names, and the retry loop, which knows nothing of the store.
-        ("kvstore/recipes", r"raft|kvstore(?!\.client$|\.recipes|\.system\.retries$)"),
+        # Only the client's public names, the logic of queues, and the retry loop, which knows nothing of the store.
+        ("kvstore/recipes", r"raft|kvstore(?!\.client$|\.recipes|\.queues|\.system\.retries$)"),
         ("kvstore/workflows", r"raft|kvstore(?!\.client$|\.recipes|\.workflows|\.runs)"),
         *[(f"kvstore/{name}", "click|rich") for name in ("node", "remote", "backups")],
         ("kvstore", "jepsen|benchmarks|tests"),

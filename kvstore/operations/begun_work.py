@@ -1,7 +1,7 @@
 """Recognizes the writes that carry on work which has begun, and which a full quota or disk therefore lets pass.
 
 A node identifies them by the keys that they store or depend on, so clients of every release get the same treatment. The
-keys are those of recipes/partition.py, recipes/lock.py and runs/keys.py.
+keys are those of queues/partition.py, recipes/lock.py and runs/keys.py.
 
 Invariant: a new message or run passes only together with a write of someone who holds a claim.
 Invariant: nothing here is trusted. Any caller can imitate these writes, so what they add has a bound:

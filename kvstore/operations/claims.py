@@ -1,4 +1,4 @@
-"""Recognizes the transaction that extends a queue's claim (recipes/partition.py), so that it can count as a renewal.
+"""Recognizes the transaction that extends a queue's claim (queues/partition.py), so that it can count as a renewal.
 
 It is identified by its shape, so clients of every release get the same treatment.
 

@@ -1,9 +1,9 @@
 """Locks, leader election, service discovery, local copies and queues. See docs/recipes.md and docs/queues.md.
 
 Read first: ticket (the queue behind Lock and Election), bridge (one implementation for Client and SyncClient),
-partition (the stored form of a Queue).
+queue (which adapts kvstore.queues to the clients).
 
-Invariant: this package uses only the names that kvstore.client exports.
+Invariant: this package uses only the names that kvstore.client exports, and kvstore.queues.
 Invariant: time, randomness and ids come from the event loop or the client, so that recipes can be simulated.
 """
 

@@ -22,12 +22,12 @@ from typing import Any
 from prometheus_client import CollectorRegistry
 
 from kvstore.client import Client, DiskFull, SyncClient
+from kvstore.queues.messages import ClaimLost, Message
+from kvstore.queues.settings import checked_count, checked_seconds
 from kvstore.recipes import no_room
-from kvstore.recipes.arguments import checked_count, checked_seconds
 from kvstore.recipes.bridge import Resource
 from kvstore.recipes.consumer_metrics import ConsumerMetrics
 from kvstore.recipes.django_connections import RecycledConnections, repair_async_connections
-from kvstore.recipes.partition import ClaimLost, Message
 from kvstore.recipes.retrier import Retrier
 from kvstore.recipes.tasks import detach_decimal, first, has_left_a_thread, is_closing, is_ctrl_c, spawn, stop
 

@@ -9,9 +9,9 @@ import pytest
 
 from kvstore.base.limits import GIB, KIB, MIB
 from kvstore.client import DiskFull, Put, SyncClient, Timeout
+from kvstore.queues.partition import Partition
 from kvstore.recipes import Lock, Queue
 from kvstore.recipes.no_room import wait_for_room
-from kvstore.recipes.partition import Partition
 from kvstore.testing.local_cluster import LocalCluster
 from kvstore.testing.polling import until
 from kvstore.workflows import RunConflict, Workflows

@@ -15,8 +15,8 @@ from prometheus_client import CollectorRegistry
 
 from jepsen import simulate
 from kvstore.client import Client, Forbidden, Invalid
+from kvstore.queues.partition import Partition
 from kvstore.recipes import Queue, QueueCounts, tasks
-from kvstore.recipes.partition import Partition
 from kvstore.testing import LocalCluster, ThreadedCluster
 from kvstore.testing.polling import eventually, until
 

@@ -9,8 +9,8 @@ import pytest
 
 from kvstore.client import Client, FenceLost, Invalid, Timeout, Unavailable
 from kvstore.client.nesting import writes_allowed
+from kvstore.queues.partition import Partition, State
 from kvstore.recipes import ClaimLost, Queue, QueueCounts, tasks
-from kvstore.recipes.partition import Partition, State
 from tests.recipes.simulated import partition, started
 from tests.server.service.watch_world import run
 
@@ -118,7 +118,7 @@ def test_a_replaced_claim_is_fenced():
 
 
 def test_backoff_and_dead_letters(monkeypatch):
-    monkeypatch.setattr("kvstore.recipes.queue.DEAD_BATCH", 1)
+    monkeypatch.setattr("kvstore.queues.control.DEAD_BATCH", 1)
 
     @simulate
     async def _(world, kv):

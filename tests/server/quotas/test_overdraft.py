@@ -11,7 +11,7 @@ from kvstore.operations import Batch, Compare, Put, Txn
 from kvstore.operations.begun_work import WORK, may_overdraw_disk, probe_for, work_of
 from kvstore.operations.leases import GrantLease
 from kvstore.operations.two_phase import Prepare
-from kvstore.recipes.partition import Partition
+from kvstore.queues.partition import Partition
 from kvstore.runs import transitions
 from kvstore.runs.keys import RunKeys
 from kvstore.server.meta.policy import Alarm, Tenant

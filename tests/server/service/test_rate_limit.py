@@ -8,7 +8,7 @@ from msgspec.structs import replace
 from kvstore.base.errors import RateLimited, TooLarge
 from kvstore.operations import Batch, Compare, Delete, Get, Put, TimedPut, Txn
 from kvstore.operations.claims import extends_claim
-from kvstore.recipes.partition import Partition
+from kvstore.queues.partition import Partition
 from kvstore.server.meta.policy import Tenant
 from kvstore.server.quotas.tenant_usage import Ledger, Report, Smoother
 from kvstore.server.service.tenants import RENEWALS_PER_SECOND_MIN

@@ -1,4 +1,4 @@
-"""Finds, waits for and claims messages, for all callers of one Queue object.
+"""Finds, waits for and claims messages, for all callers of one Queue object, or all like requests to a node.
 
 Its callers never pick the same entry. Consumers elsewhere may, so collisions widen the number of entries among which
 this one picks at random, and successes narrow it again.
@@ -11,10 +11,13 @@ import asyncio
 import logging
 import math
 from collections import deque
+from collections.abc import Coroutine
+from typing import Any, Protocol
 
-from kvstore.client import Client, Compacted, DiskFull, InvalidResumeToken, Overloaded, Timeout, TLSError, Unavailable
-from kvstore.recipes.partition import Entry, Message, Partition
-from kvstore.recipes.tasks import first, spawn
+from kvstore.base.errors import Compacted, DiskFull, InvalidResumeToken, Overloaded, Timeout, Unavailable
+from kvstore.queues.messages import Message
+from kvstore.queues.partition import Entry, Partition
+from kvstore.queues.store import Store
 
 SPREAD_MAX = 128
 SPREAD_GROWTH = 4
@@ -31,9 +34,24 @@ log = logging.getLogger("kvstore.recipes.queue")
 Choice = tuple[Partition, Entry]
 
 
+class Spawn(Protocol):
+    def __call__[T](self, work: Coroutine[Any, Any, T], /) -> asyncio.Task[T]:
+        """Start a task whose error matters only to those who ask for its result."""
+
+
 class Consumer:
-    def __init__(self, partitions: list[Partition], max_attempts: int) -> None:
-        self._rotation = deque(partitions)
+    def __init__(
+        self,
+        store: Store,
+        partitions: list[Partition],
+        max_attempts: int,
+        spawn: Spawn,
+        final: tuple[type[Exception], ...] = (),
+    ) -> None:
+        """The errors in `final` end a wait, although they are TRANSIENT."""
+        self._rotation = deque(store.random.sample(partitions, len(partitions)))
+        self._spawn = spawn
+        self._final = final
         self._max_attempts = max_attempts
         self._spread = 1.0
         self._callers = self._waiters = 0
@@ -44,21 +62,22 @@ class Consumer:
         self._undoing: list[asyncio.Task[None]] = []
 
     async def claim(
-        self, kv: Client, timeout: float | None, visibility: float, *, waits_for_room: bool = True
+        self, store: Store, timeout: float | None, visibility: float, *, waits_for_room: bool = True
     ) -> Message | None:
         """A full keyspace refuses a claim only once its overdraft is used up. That waits, if `waits_for_room`."""
         now, warned = asyncio.get_running_loop().time, False
         deadline = math.inf if timeout is None else now() + timeout
         self._callers += 1
         try:
-            while choice := await self._find(kv, deadline) or await self._wait(kv, deadline):
-                taking = spawn(self._take(kv, *choice, visibility))
+            while choice := await self._find(store, deadline) or await self._wait(store, deadline):
+                taking = self._spawn(self._take(store, *choice, visibility))
                 try:
-                    await first(taking, timeout=None if timeout is None else max(deadline - now(), REQUEST_SECONDS))
+                    left = None if timeout is None else max(deadline - now(), REQUEST_SECONDS)
+                    await asyncio.wait([taking], timeout=left)
                     if not taking.done():
                         raise Unavailable("the claim got no response in time")
                 except BaseException:
-                    self._undoing.append(undoing := spawn(self._undo(kv, *choice, taking)))
+                    self._undoing.append(undoing := self._spawn(self._undo(store, *choice, taking)))
                     undoing.add_done_callback(self._undoing.remove)
                     raise
                 try:
@@ -81,7 +100,7 @@ class Consumer:
         while self._undoing:
             await asyncio.wait(self._undoing)
 
-    async def _find(self, kv: Client, deadline: float) -> Choice | None:
+    async def _find(self, store: Store, deadline: float) -> Choice | None:
         """Try the partitions in turn. A caller that can wait leaves empty and failing ones to the watchers."""
         now = asyncio.get_running_loop().time
         waits = now() < deadline
@@ -91,7 +110,7 @@ class Consumer:
             self._rotation.remove(partition)
             self._rotation.append(partition)
             try:
-                if choice := self._choose(kv, partition, await self._head(kv, partition)):
+                if choice := self._choose(store, partition, await self._head(store, partition)):
                     return choice
             except TRANSIENT:
                 self._avoided[partition] = now() + AVOID_SECONDS
@@ -100,7 +119,7 @@ class Consumer:
                 break
         return None
 
-    async def _wait(self, kv: Client, deadline: float) -> Choice | None:
+    async def _wait(self, store: Store, deadline: float) -> Choice | None:
         if (left := deadline - asyncio.get_running_loop().time()) <= 0:
             return None
         self._waiters += 1
@@ -109,11 +128,11 @@ class Consumer:
                 while True:
                     for partition in self._rotation:
                         if partition not in self._watchers:
-                            self._watchers[partition] = spawn(self._watch(kv, partition))
-                    await first(*self._watchers.values())
+                            self._watchers[partition] = self._spawn(self._watch(store, partition))
+                    await asyncio.wait(self._watchers.values(), return_when=asyncio.FIRST_COMPLETED)
                     partition = next(one for one, task in self._watchers.items() if task.done())
                     watcher = self._watchers.pop(partition)
-                    if not watcher.cancelled() and (choice := self._choose(kv, partition, watcher.result())):
+                    if not watcher.cancelled() and (choice := self._choose(store, partition, watcher.result())):
                         return choice
         except TimeoutError:
             return None
@@ -122,47 +141,48 @@ class Consumer:
             while self._watchers and not self._waiters:
                 self._watchers.popitem()[1].cancel()
 
-    async def _watch(self, kv: Client, partition: Partition) -> list[Entry]:
+    async def _watch(self, store: Store, partition: Partition) -> list[Entry]:
         """Return the head of the partition once it has a ready entry."""
         now = asyncio.get_running_loop().time
         while True:
             try:
-                async with kv.watch(prefix=partition.due, timeout=math.inf) as events:
+                async with store.watch(prefix=partition.due, timeout=math.inf) as events:
                     while True:
-                        entries = await self._head(kv, partition)
+                        entries = await self._head(store, partition)
                         wake = min((entry.ready_at for entry in entries), default=math.inf)
-                        if wake <= kv.time():
+                        if wake <= store.time():
                             return entries
-                        while (left := wake - kv.time()) > 0:
+                        while (left := wake - store.time()) > 0:
                             event = await events.next(min(left + 0.001, max(left / 2, CLOCK_SECONDS)))
                             if event is not None and event.type == "put":
                                 wake = min(wake, partition.entry(event).ready_at)
-                        end = now() + kv.random.randrange(int(self._spread)) * STAGGER_SECONDS
+                        end = now() + store.random.randrange(int(self._spread)) * STAGGER_SECONDS
                         while (left := end - now()) > 0 and await events.next(left):
                             pass  # the next scan covers these events
-            except TLSError:
+            except self._final:
                 raise
             except (*TRANSIENT, Compacted, InvalidResumeToken):
                 await asyncio.sleep(RETRY_SECONDS)
 
-    async def _head(self, kv: Client, partition: Partition) -> list[Entry]:
-        return await partition.head(kv, int(self._spread) + self._callers, self._chosen)
+    async def _head(self, store: Store, partition: Partition) -> list[Entry]:
+        choosing = self._callers - max(self._waiters - 1, 0)  # only the first waiter chooses
+        return await partition.head(store, int(self._spread) + choosing, self._chosen)
 
-    def _choose(self, kv: Client, partition: Partition, entries: list[Entry]) -> Choice | None:
-        now = kv.time()
+    def _choose(self, store: Store, partition: Partition, entries: list[Entry]) -> Choice | None:
+        now = store.time()
         ready = [entry for entry in entries if entry.ready_at <= now and entry.key not in self._chosen]
         if not ready:
             return None
-        entry = ready[kv.random.randrange(min(len(ready), int(self._spread)))]
+        entry = ready[store.random.randrange(min(len(ready), int(self._spread)))]
         self._chosen.add(entry.key)
         return partition, entry
 
-    async def _take(self, kv: Client, partition: Partition, entry: Entry, visibility: float) -> Message | None:
+    async def _take(self, store: Store, partition: Partition, entry: Entry, visibility: float) -> Message | None:
         message = None
         try:
             if entry.state.receipt and entry.state.attempts >= self._max_attempts:
-                await partition.expire(kv, entry)
-            elif message := await partition.claim(kv, entry, visibility):
+                await partition.expire(store, entry)
+            elif message := await partition.claim(store, entry, visibility):
                 self._spread = max(self._spread * SPREAD_DECAY, 1)
             else:
                 self._spread = min(self._spread * SPREAD_GROWTH, SPREAD_MAX)
@@ -172,7 +192,9 @@ class Consumer:
             if message is None and partition in self._watchers:
                 self._watchers[partition].cancel()  # it skipped this key, which may still be there: scan again
 
-    async def _undo(self, kv: Client, partition: Partition, entry: Entry, taking: asyncio.Task[Message | None]) -> None:
+    async def _undo(
+        self, store: Store, partition: Partition, entry: Entry, taking: asyncio.Task[Message | None]
+    ) -> None:
         """If this fails too, the visibility timeout returns the message."""
         if message := await taking:
-            await partition.unclaim(kv, entry, message)
+            await partition.unclaim(store, entry, message)
