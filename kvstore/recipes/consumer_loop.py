@@ -7,12 +7,11 @@ Invariant: a message is acknowledged only if its handler returned without having
 """
 
 import asyncio
-import contextvars
 import inspect
 import logging
 import traceback
 from collections.abc import Awaitable, Callable
-from concurrent.futures import Executor, Future, ThreadPoolExecutor
+from concurrent.futures import Future
 from contextlib import AsyncContextDecorator, ContextDecorator, suppress
 from dataclasses import dataclass
 from functools import partial
@@ -27,7 +26,8 @@ from kvstore.queues.settings import checked_count, checked_seconds
 from kvstore.recipes import no_room
 from kvstore.recipes.bridge import Resource
 from kvstore.recipes.consumer_metrics import ConsumerMetrics
-from kvstore.recipes.django_connections import RecycledConnections, repair_async_connections
+from kvstore.recipes.django_connections import repair_async_connections
+from kvstore.recipes.handler_threads import HandlerThreads
 from kvstore.recipes.retrier import Retrier
 from kvstore.recipes.tasks import detach_decimal, first, has_left_a_thread, is_closing, is_ctrl_c, spawn, stop
 
@@ -83,7 +83,7 @@ class ConsumerLoop[C: Client | SyncClient](Resource[C]):
         source = await self._source(kv)
         if self._slots is not None:
             raise RuntimeError("this consumer loop is already running")
-        metrics = ConsumerMetrics(self._registry, source.name)
+        metrics = ConsumerMetrics(self._registry, kv.keyspace, source.name)
         self._slots = _Slots(kv, source, self._handler, self._concurrency, self._timeout, metrics)
 
     async def _close(self, kv: Client) -> None:
@@ -102,7 +102,7 @@ class _Slots:
         self._source = source
         self._handler = handler
         self._loop = asyncio.get_running_loop()
-        self._threads = None if _is_async(handler) else ThreadPoolExecutor(2 * count, "kvstore-handler")
+        self._threads = None if _is_async(handler) else HandlerThreads(2 * count)
         self._claims = asyncio.Semaphore(CLAIMS_MAX)
         self._busy: dict[int, Message] = {}  # by slot
         self._left_behind: dict[int, asyncio.Task[BaseException | None]] = {}  # by slot: the thread's last handler
@@ -130,7 +130,7 @@ class _Slots:
                 for message in self._busy.values():
                     self._warn(message, "is left claimed at shutdown, and returns after its visibility timeout")
                 if self._threads is not None:
-                    self._threads.shutdown(wait=False, cancel_futures=True)
+                    self._threads.close()
                 await stop(*self._tasks, *self._left_behind.values(), undone)
 
     async def _serve(self, slot: int) -> None:
@@ -250,9 +250,7 @@ class _Slots:
         detach_decimal()
         task = asyncio.current_task()
         try:
-            result = (
-                await _in_thread(self._threads, self._handler, message) if self._threads else self._handler(message)
-            )
+            result = await self._threads.call(self._handler, message) if self._threads else self._handler(message)
             if inspect.iscoroutine(result) and message.handling.abandoned:  # nothing would cancel it any more
                 result.close()
                 return None
@@ -299,17 +297,6 @@ class _Slots:
     def _warn(self, message: Message, event: str, error: BaseException | None = None) -> None:
         name = self._source.name
         log.warning("queue %r: attempt %d of message %s %s", name, message.attempt, message.id, event, exc_info=error)
-
-
-async def _in_thread(threads: Executor, handler: Handler, message: Message) -> object:
-    def call() -> object:
-        try:
-            with RecycledConnections():
-                return handler(message)
-        except (StopIteration, KeyboardInterrupt, GeneratorExit) as error:  # these cannot pass through a task
-            raise RuntimeError(f"the handler raised {type(error).__name__}") from error
-
-    return await asyncio.get_running_loop().run_in_executor(threads, contextvars.copy_context().run, call)
 
 
 def _is_async(handler: Any) -> bool:

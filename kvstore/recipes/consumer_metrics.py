@@ -1,4 +1,4 @@
-"""The Prometheus metrics of consumer loops. All loops that are given one registry share them, labelled by queue."""
+"""The Prometheus metrics of consumer loops. All loops of one registry share them, labelled by keyspace and queue."""
 
 import threading
 from weakref import WeakKeyDictionary
@@ -14,19 +14,20 @@ _LOCK = threading.Lock()
 
 
 class ConsumerMetrics:
-    def __init__(self, registry: CollectorRegistry, queue: str) -> None:
+    def __init__(self, registry: CollectorRegistry, keyspace: str, queue: str) -> None:
         with _LOCK:
             if registry not in _SHARED:
                 _SHARED[registry] = _register(registry)
         messages, timeouts, errors, slots, running, waiting, seconds = _SHARED[registry]
-        self.messages = {outcome: messages.labels(queue, outcome) for outcome in OUTCOMES}
-        self.timeouts, self.errors = timeouts.labels(queue), errors.labels(queue)
-        self.slots, self.running, self.seconds = slots.labels(queue), running.labels(queue), seconds.labels(queue)
-        self.waiting_for_room = waiting.labels(queue)
+        labels = keyspace, queue
+        self.messages = {outcome: messages.labels(*labels, outcome) for outcome in OUTCOMES}
+        self.timeouts, self.errors = timeouts.labels(*labels), errors.labels(*labels)
+        self.slots, self.running = slots.labels(*labels), running.labels(*labels)
+        self.seconds, self.waiting_for_room = seconds.labels(*labels), waiting.labels(*labels)
 
 
 def _register(registry: CollectorRegistry) -> tuple[Counter, Counter, Counter, Gauge, Gauge, Gauge, Histogram]:
-    name, labels = "kvstore_consumer_{}".format, ["queue"]
+    name, labels = "kvstore_consumer_{}".format, ["keyspace", "queue"]
     return (
         Counter(name("messages"), "Deliveries, by how they ended.", [*labels, "outcome"], registry=registry),
         Counter(name("timeouts"), "Handlers that exceeded their timeout.", labels, registry=registry),

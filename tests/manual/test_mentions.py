@@ -134,7 +134,7 @@ def test_http_operations() -> None:
 def test_metrics() -> None:
     parts = re.compile(r"_(bucket|count|sum)$")
     known = {parts.sub("", name) for name in sample_names()} | {"kvstore_cluster"}  # the fixture
-    ConsumerMetrics(registry := CollectorRegistry(), "queue")  # the application serves these
+    ConsumerMetrics(registry := CollectorRegistry(), "default", "queue")  # the application serves these
     known |= {parts.sub("", sample.name) for family in registry.collect() for sample in family.samples}
     for page in PAGES:
         named = {parts.sub("", name) for name in re.findall(r"`(kvstore_[a-z_]+)", PAGES[page])}

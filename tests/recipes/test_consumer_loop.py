@@ -310,7 +310,7 @@ def test_blocking_client():
 
 
 def sample(registry, name, **labels):
-    return registry.get_sample_value(f"kvstore_consumer_{name}", {"queue": "q", **labels})
+    return registry.get_sample_value(f"kvstore_consumer_{name}", {"keyspace": "default", "queue": "q", **labels})
 
 
 @simulated

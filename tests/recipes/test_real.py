@@ -250,7 +250,7 @@ def test_a_used_up_overdraft_pauses_deliveries_and_says_why(node, caplog, monkey
 
         with queue.consume(handled.append, registry=registry):
             eventually(lambda: "cannot claim a message of queue 'q': the keyspace has reached" in caplog.text)
-            assert registry.get_sample_value("kvstore_consumer_errors_total", {"queue": "q"}) >= 1
+            assert registry.get_sample_value("kvstore_consumer_errors_total", {"keyspace": "full", "queue": "q"}) >= 1
             ctl("keyspaces", "set", "full", "--quota", "1MiB")
             eventually(lambda: handled)
         assert [message.attempt for message in handled] == [1]

@@ -213,7 +213,12 @@ def test_a_handler_keeps_its_claim_until_there_is_room(limit):
         async with jobs.consume(handle, concurrency=8, registry=registry):
             await let_pass(30)
             assert (attempts, (await jobs.counts()).claimed) == ([1], 1)
-            assert registry.get_sample_value("kvstore_consumer_waiting_for_room", {"queue": "jobs"}) == 1
+            assert (
+                registry.get_sample_value(
+                    "kvstore_consumer_waiting_for_room", {"keyspace": kv.keyspace, "queue": "jobs"}
+                )
+                == 1
+            )
             began = cluster.time()
         assert cluster.time() - began < 3
         assert (await jobs.counts()).ready == 1
