@@ -9,7 +9,8 @@ from collections.abc import AsyncGenerator, Callable
 from typing import NamedTuple
 
 from kvstore.base.errors import Invalid
-from kvstore.operations import Compare, Delete, Found, Get, Item, Put, TimedPut
+from kvstore.base.key_ranges import key_after
+from kvstore.operations import Compare, Delete, Found, Get, Item, Page, Put, Result, Scan, TimedPut
 from kvstore.queues.messages import MICROSECONDS, DeadLetter, Message, QueueCounts
 from kvstore.queues.partition import MESSAGE_ID, PAGE_KEYS, Partition, State, foreign_key, replace_claim, state_of
 from kvstore.queues.settings import PARTITIONS_MAX, SECONDS_MIN, Settings, checked_seconds, checked_size
@@ -38,6 +39,20 @@ class NewMessage(NamedTuple):
     due: Put
     marker: TimedPut | None
 
+    @property
+    def puts(self) -> list[Put]:
+        return [self.body, self.due] if self.marker is None else [self.marker, self.body, self.due]
+
+    @property
+    def lookup(self) -> Get | Scan:
+        """A read after the puts, from whose result `id_in` takes the id. A stored result thus names its message."""
+        return Scan(0, self.due.key, key_after(self.due.key)) if self.marker is None else Get(0, self.marker.key)
+
+
+class Added(NamedTuple):
+    id: str  # of the message, or of the one that it duplicates
+    created: bool
+
 
 class QueueControl:
     """It remembers the number of partitions, so all calls must pass a store of the same keyspace."""
@@ -58,7 +73,7 @@ class QueueControl:
             if (stored := await store.get(key)) is None:
                 if not create:
                     return []
-                stored = await _create(store, Put(0, key, b"%d" % (requested or 1)))
+                stored = await _create(store, key, b"%d" % (requested or 1))
             if not (stored.isdigit() and len(stored) <= 2 and 1 <= int(stored) <= PARTITIONS_MAX):
                 raise foreign_key(key)
             if requested not in (None, int(stored)):
@@ -85,12 +100,15 @@ class QueueControl:
             id, Put(0, partition.body_key(id), value), self._ready(store, partition, id, 0, delay), marker
         )
 
-    async def add(self, store: Store, new: NewMessage) -> str:
-        """Returns the message's id, or that of the message which it duplicates."""
+    async def add(self, store: Store, new: NewMessage, *, recalls: bool = False) -> Added:
+        """If the store `recalls`, it may return the result of an earlier attempt, whose message had another id."""
+        then = [*new.puts, new.lookup] if recalls else new.puts
         if new.marker is None:
-            await store.txn([], [new.body, new.due])
-            return new.id
-        return (await _create(store, new.marker, new.body, new.due)).decode()
+            done = await store.txn([], then)
+        else:
+            done = await store.txn([Compare(new.marker.key, "version", "==", 0)], then, [new.lookup])
+        created = done.failed is None
+        return Added(new.id if created and not recalls else id_in(done.results[-1]), created)
 
     async def extend(self, store: Store, message: Message, visibility: float | None = None) -> None:
         """Raises ClaimLost, like the next three."""
@@ -202,10 +220,17 @@ class QueueControl:
         return partition.schedule(id, due, State(attempts, timed=delay > 0))
 
 
-async def _create(store: Store, put: Put, *others: Put) -> bytes:
-    """Apply all puts unless the key of the first exists, and return that key's value."""
-    done = await store.txn([Compare(put.key, "version", "==", 0)], [put, *others], [Get(0, put.key)])
-    return found.value if isinstance(found := done.results[0], Found) else put.value
+async def _create(store: Store, key: bytes, value: bytes) -> bytes:
+    """Store the value unless the key exists, and return the key's value."""
+    done = await store.txn([Compare(key, "version", "==", 0)], [Put(0, key, value)], [Get(0, key)])
+    return found.value if isinstance(found := done.results[0], Found) else value
+
+
+def id_in(result: Result) -> str:
+    """Takes the result of `NewMessage.lookup`."""
+    assert isinstance(result, Found | Page), f"a message's lookup returned {type(result).__name__}"
+    data = result.value if isinstance(result, Found) else result.items[0].key.rpartition(b"/")[2]
+    return data.decode(errors="replace")
 
 
 def _hashed(partitions: list[Partition], data: bytes) -> Partition:

@@ -46,7 +46,10 @@ class Message:
     @property
     def deadline(self) -> float:
         """When the claim ends unless it is extended, in Unix seconds on the store's clock."""
-        return int(self._due_key.rsplit(b"/", 2)[1], 16) / MICROSECONDS
+        return self._due_microseconds() / MICROSECONDS
+
+    def _due_microseconds(self) -> int:
+        return int(self._due_key.rsplit(b"/", 2)[1], 16)
 
     def _lost(self) -> ClaimLost:
         return ClaimLost(f"delivery {self.attempt} of message {self.id} was already settled, or has timed out")

@@ -59,7 +59,7 @@ class Queue[C: Client | SyncClient](Recipe[C]):
         dedup_id, key = None if dedup_id is None else encoded(dedup_id), None if key is None else encoded(key)
         new = await self._control.new_message(kv, encoded(value), delay, dedup_id, key)
         if txn is None:
-            return await self._control.add(kv, new)
+            return (await self._control.add(kv, new)).id
 
         def write(earlier: bytes | None) -> str:
             if earlier is not None:

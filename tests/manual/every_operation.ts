@@ -9,7 +9,7 @@ import type { operations } from "./kvstore.d.ts";
 type Untyped<Body> = Body extends { content: infer Media } ? (unknown extends Media[keyof Media] ? true : never) : never;
 type Bodies<One> = One extends { responses: infer All; requestBody?: infer Sent } ? All[keyof All] | Sent : never;
 type Loose = { [Id in keyof operations]: [Untyped<Bodies<operations[Id]>>] extends [never] ? never : Id }[keyof operations];
-export const loose: Record<Loose, true> = { get: true, put: true, restore: true, mirror: true, backupShard: true, events: true, openapi: true, index: true };
+export const loose: Record<Loose, true> = { get: true, put: true, enqueue: true, restore: true, mirror: true, backupShard: true, events: true, openapi: true, index: true };
 
 kv.use({
   async onResponse({ schemaPath, request, response }) {
@@ -42,7 +42,7 @@ async function keys() {
     await write(key, "1");
     assert.equal((await read(key)).key, key);
     const page = await ok(kv.GET("/v1/kv/{keyspace}", { params: { ...space.params, query: { prefix: key } } }));
-    assert("items" in page && page.items[0].key === key);
+    assert("items" in page && page.items[0].key === key && page.items[0].value === "1");
   }
   const binary = Buffer.from([0, 255, 34]), base64 = binary.toString("base64");
   await write("binary", binary);
@@ -120,6 +120,27 @@ async function watchesAndTokens() {
   }
 }
 
+async function queues() {
+  const name = "jobs/{é}", queue = { params: { path: { keyspace, name } } }, QUEUE = "/v1/queues/{keyspace}/{name}";
+  const claim = () => ok(kv.POST(`${QUEUE}/claim`, queue));
+  assert.equal(await claim(), undefined);
+  const { id } = await ok(kv.POST(QUEUE, { ...queue, body: Buffer.from([255]) }));
+  const bury = async () => ok(kv.POST(`${QUEUE}/nack`, { ...queue, body: { receipt: (await claim())!.receipt, retry: false } }));
+  await bury();
+  assert.equal((await ok(kv.GET(`${QUEUE}/dead`, queue))).letters[0].value_base64, "/w==");
+  await ok(kv.POST(`${QUEUE}/requeue`, { params: { ...queue.params, query: { id } } }));
+  const { receipt } = (await claim())!;
+  await ok(kv.POST(`${QUEUE}/extend`, { ...queue, body: { receipt } }));
+  const body = { ack: [{ queue: name, receipt }], enqueue: [{ queue: name, value: "next" }] };
+  assert.equal((await ok(kv.POST("/v1/queues/{keyspace}", { ...space, body }))).ids.length, 1);
+  assert.equal((await ok(kv.POST(`${QUEUE}/ack`, { ...queue, body: { receipt } }))).deleted, false);
+  await bury();
+  assert.equal((await ok(kv.POST(`${QUEUE}/purge`, { params: { ...queue.params, query: { all: true } } }))).purged, 1);
+  for (const name of ["names", "greetings"]) { // the page's samples have settled their messages
+    assert.deepEqual(await ok(kv.GET(QUEUE, { params: { path: { keyspace, name } } })), { ready: 0, delayed: 0, claimed: 0, dead: 0 });
+  }
+}
+
 async function workflows() {
   const id = "orders/17", run = { params: { path: { keyspace, id } } };
   for (const created of [true, false]) {
@@ -192,4 +213,4 @@ async function cluster() {
   await kv.DELETE("/v1/shards/{id}/replicas/{node}", { params: { path: { id, node: "absent" } } });
 }
 
-for (const part of [keys, leasesAndSnapshots, watchesAndTokens, workflows, cluster]) await part();
+for (const part of [keys, leasesAndSnapshots, watchesAndTokens, queues, workflows, cluster]) await part();

@@ -1,13 +1,15 @@
 """A client that is generated from the OpenAPI document gets the types that the document promises.
 
-docs/other-languages.md runs as printed against `kvstore dev` with TLS and tokens on. Then every_operation.ts uses the
-page's client, and each response that it received is validated against the document.
+docs/other-languages.md runs as printed against `kvstore dev` with TLS and tokens on, beside the page's Python service.
+Then every_operation.ts uses the page's client, and each response that it received is validated against the document.
 """
 
 import json
 import os
 import shutil
 import subprocess
+import sys
+from contextlib import ExitStack
 from pathlib import Path
 
 import jsonschema_rs
@@ -42,7 +44,7 @@ def check_responses(document, responses):
         name = operation["operationId"]
         succeeded[name] = succeeded.get(name) or one["status"] < 300
         described = resolved(operation["responses"][str(one["status"])])
-        if one["method"] != "HEAD":
+        if one["method"] != "HEAD" and one["status"] != 204:
             assert one["media"] in described["content"], one
         if "body" in one:
             schema = described["content"][one["media"]].get("schema", {}) | {"components": document["components"]}
@@ -59,7 +61,7 @@ def test_a_generated_typescript_client(tmp_path):
     token_file.write_text(ROOT_TOKEN)
     project.mkdir()
     flags = [f"--{name.replace('_', '-')}={path}" for name, path in pki.settings.items()]
-    with dev(*flags, f"--root-token-file={token_file}", temporary=tmp_path) as cluster:
+    with dev(*flags, f"--root-token-file={token_file}", temporary=tmp_path) as cluster, ExitStack() as services:
         cluster.wait_for("The cluster is up")
         variables = {"KVSTORE_URL": f"https://127.0.0.1:{cluster.port}", "KVSTORE_TOKEN": ROOT_TOKEN}
         # npm may need the machine's own extra CA to reach its registry.
@@ -83,6 +85,11 @@ def test_a_generated_typescript_client(tmp_path):
                 assert matches(text, printed), printed
             else:
                 (project / name).write_text(text)
+            if language == "python":
+                service = subprocess.Popen([sys.executable, name], cwd=project, env=environment)
+                services.enter_context(service)
+                services.callback(service.kill)
+        services.close()
         shutil.copy(Path(__file__).with_name("every_operation.ts"), project)
         printed = run(f"{TSC} every_operation.ts && node every_operation.ts")
     check_responses(json.loads((project / "openapi.json").read_text()), list(map(json.loads, printed.splitlines())))

@@ -32,6 +32,7 @@ from kvstore.server.api.rest.keyspaces import KeyspaceEndpoint
 from kvstore.server.api.rest.kv import KeyEndpoint
 from kvstore.server.api.rest.leases import LeaseEndpoint
 from kvstore.server.api.rest.placement import PlacementEndpoint
+from kvstore.server.api.rest.queues import QueueEndpoint
 from kvstore.server.api.rest.ranges import RangeEndpoint
 from kvstore.server.api.rest.requirements import RequirementEndpoint
 from kvstore.server.api.rest.restore import RestoreEndpoint
@@ -56,6 +57,7 @@ _PATTERNS = {
     "{keyspace}/{key}": r"{keyspace:[^/]*}/{key:[\s\S]*}",  # a key may contain slashes and line breaks
     "workflows/{keyspace}/{id}": "workflows/{keyspace}/{id:[^/]+}",  # the default pattern excludes braces
     "streams/{name}": "streams/{name:[^/]+}",
+    "queues/{keyspace}/{name}": "queues/{keyspace}/{name:[^/]+}",
     "schedules/{keyspace}/{name}": "schedules/{keyspace}/{name:[^/]+}",
 }
 
@@ -109,6 +111,7 @@ def build_app(
         workflows=WorkflowEndpoint(service, ranges, watch, limits=limits, bodies=bodies),
         run_streams=RunStreamEndpoint(service, ranges, watch, limits=limits, bodies=bodies),
         schedules=ScheduleEndpoint(service, ranges, limits=limits, bodies=bodies),
+        queues=QueueEndpoint(service, ranges, watch, limits=limits, bodies=bodies),
         backup=BackupEndpoint(
             service, admin.backups, metrics=metrics, node_name=node_name, cluster_id=cluster_id, dialer=dialer
         ),
@@ -127,6 +130,7 @@ def build_app(
         openapi=partial(_serve_description, limits),
     )
     app.on_shutdown.extend((endpoints.events.close, endpoints.backup.close, endpoints.watch.close))
+    app.on_cleanup.append(endpoints.queues.claims.close)
     _add_routes(app.router, endpoints, limits, extra_routes)
     return app
 

@@ -16,7 +16,7 @@ KEY_PARAMETERS = frozenset({"idempotencyKey", "runKey"})
 HARMLESS = frozenset({
     # They change no data, and a stored result would report a renewal or a check that did not happen.
     "renewLease", "takeSnapshot", "renewSnapshot", "releaseSnapshot", "checkCut", "resumeWatch", "checkShard",
-    "defragmentMember",
+    "defragmentMember", "extendClaim",
     # They apply only what is missing or older.
     "restore", "mirror", "createKeyspace", "joinMember", "addAncestors",
     # They name the state that they set.

@@ -20,6 +20,8 @@ from kvstore.base.limits import (
 from kvstore.base.policy_document import DURATION_SECONDS_MAX
 from kvstore.operations.leases import LEASE_PAGE_MAX
 from kvstore.operations.snapshots import SNAPSHOT_TTL_MS, SNAPSHOT_TTL_MS_MAX, SNAPSHOT_TTL_MS_MIN
+from kvstore.queues import settings
+from kvstore.queues.partition import MESSAGE_ID, PAGE_KEYS
 from kvstore.runs.limits import (
     ID_BYTES_MAX,
     LIST_RUNS_MAX,
@@ -81,6 +83,7 @@ def _parameters(limits: Limits) -> Json:
         **_admin_parameters(),
         **_data_parameters(limits),
         **_header_parameters(limits),
+        **_queue_parameters(),
         **_workflow_parameters(),
     }
 
@@ -250,6 +253,43 @@ def _data_parameters(limits: Limits) -> Json:
         "previous": _query("previous", flag, "Include each key's previous value."),
         "progress": _query("progress", flag, "Send progress events. The first one ends the initial listing."),
         "allIds": _query("all_ids", flag, "Give every event an id, however long the resume token is."),
+    }
+
+
+def _queue_parameters() -> Json:
+    name = {"type": "string", "minLength": 1, "maxLength": settings.NAME_BYTES_MAX}
+    seconds = {"type": "number", "minimum": 0, "maximum": settings.SECONDS_MAX}
+    period = {**seconds, "minimum": settings.SECONDS_MIN}
+    message_id = {"type": "string", "pattern": f"^{MESSAGE_ID.pattern}$"}
+
+    def setting(name: str, schema: Json, text: str) -> Json:
+        """The schema has no default, which a generated client might send in place of the claim's setting."""
+        return _query(name, schema, f"{text} The default is the claim's, or else {getattr(settings.DEFAULTS, name)}.")
+
+    return {
+        "queueName": _path("name", name, "The queue's name, percent-encoded, including its slashes."),
+        "visibility": setting("visibility", period, "Seconds until a claimed message can be claimed again."),
+        "maxAttempts": setting(
+            "max_attempts", {**_POSITIVE, "maximum": settings.ATTEMPTS_MAX}, "Deliveries before a dead letter."
+        ),
+        "backoff": setting("backoff", seconds, "Seconds before the first retry. It doubles with each attempt."),
+        "maxBackoff": setting("max_backoff", seconds, "The most seconds before a retry."),
+        "dedupWindow": _query(
+            "dedup_window", {**period, "default": settings.DEFAULTS.dedup_window}, "Seconds to remember a dedup_id."
+        ),
+        "partitions": _query(
+            "partitions", {**_POSITIVE, "maximum": settings.PARTITIONS_MAX}, "Fixed by the first enqueue or claim."
+        ),
+        "messageDelay": _query("delay", seconds, "Seconds until the message is ready."),
+        "dedupId": _query("dedup_id", name, "Add nothing if a message had this id within dedup_window."),
+        "messageKey": _query("key", {"type": "string"}, "Messages with the same key share a partition."),
+        "claimWait": _query(
+            "wait", {**seconds, "maximum": WAIT_SECONDS_MAX}, "Wait up to this many seconds for a message."
+        ),
+        "letterLimit": _query("limit", {**_POSITIVE, "maximum": PAGE_KEYS}, "Maximum dead letters per page."),
+        "letterCursor": _query("cursor", message_id, "The previous page's cursor."),
+        "letterId": _query("id", message_id, "The dead letter's id."),
+        "allLetters": _query("all", {"type": "boolean", "default": False}, "Every dead letter, instead of one id."),
     }
 
 

@@ -22,6 +22,7 @@ from kvstore.server.api.rest.kv import KeyEndpoint
 from kvstore.server.api.rest.leases import LeaseEndpoint
 from kvstore.server.api.rest.openapi_schemas import BACKUP, JSON, MSGPACK, RAW, Json, reference
 from kvstore.server.api.rest.placement import PlacementEndpoint
+from kvstore.server.api.rest.queues import QueueEndpoint
 from kvstore.server.api.rest.ranges import RangeEndpoint
 from kvstore.server.api.rest.requirements import RequirementEndpoint
 from kvstore.server.api.rest.restore import RestoreEndpoint
@@ -61,6 +62,7 @@ class Endpoints:
     workflows: WorkflowEndpoint
     run_streams: RunStreamEndpoint
     schedules: ScheduleEndpoint
+    queues: QueueEndpoint
     backup: BackupEndpoint
     restore: RestoreEndpoint
     admin: AdminEndpoint
@@ -269,6 +271,43 @@ _DATA = (
     Route("GET /v1/stream", Need.IDENTITY, lambda api: api.streams.handle, "stream",
           "Open a client stream: MessagePack frames over a WebSocket. See docs/internals/protocol.md.",
           {"101": {"description": "Upgraded to a WebSocket."}}, (Code.INVALID,), streaming=True),
+)
+
+_QUEUE = "keyspace queueName timeout"
+_QUEUE_SETTINGS = "visibility maxAttempts backoff maxBackoff dedupWindow partitions"
+_QUEUES = (
+    Route("POST /v1/queues/{keyspace}/{name}", Need.GRANT, lambda api: api.queues.enqueue, "enqueue",
+          "Add a message; the body is its value, up to {limits.value_bytes_max} bytes.",
+          _ok("Enqueued"), _WRITE, f"{_QUEUE} messageDelay dedupId messageKey {_QUEUE_SETTINGS} {_ONCE}", body=VALUE),
+    Route("POST /v1/queues/{keyspace}/{name}/claim", Need.GRANT, lambda api: api.queues.claim, "claim",
+          "Take a message, and hide it from other consumers for `visibility` seconds.",
+          {**_ok("QueueMessage", "A message."), "204": {"description": "No message was ready in time."}}, _WRITE,
+          f"{_QUEUE} claimWait {_QUEUE_SETTINGS}"),
+    Route("POST /v1/queues/{keyspace}/{name}/ack", Need.GRANT, lambda api: api.queues.ack, "ack",
+          "Delete a claimed message.",
+          _ok("Acknowledged"), _WRITE, f"{_QUEUE} {_QUEUE_SETTINGS} {_ONCE}", body=_document("Delivery")),
+    Route("POST /v1/queues/{keyspace}/{name}/nack", Need.GRANT, lambda api: api.queues.nack, "nack",
+          "Deliver a claimed message again later, or make it a dead letter after its last attempt.",
+          _ok("Rejected"), _WRITE, f"{_QUEUE} {_QUEUE_SETTINGS} {_ONCE}", body=_document("Rejection")),
+    Route("POST /v1/queues/{keyspace}/{name}/extend", Need.GRANT, lambda api: api.queues.extend, "extendClaim",
+          "Restart a claimed message's visibility timeout.",
+          _ok("Extended"), _WRITE, f"{_QUEUE} {_QUEUE_SETTINGS}", body=_document("Delivery")),
+    Route("POST /v1/queues/{keyspace}", Need.GRANT, lambda api: api.queues.txn, "queueTxn",
+          "Atomically apply `then`, acknowledge messages and add others, if all conditions hold.",
+          _ok("QueueTxnDone", "`succeeded` says whether it was applied."), _WRITE,
+          f"keyspace timeout {_QUEUE_SETTINGS} {_ONCE}", body=_document("QueueTxn")),
+    Route("GET /v1/queues/{keyspace}/{name}", Need.GRANT, lambda api: api.queues.counts, "countMessages",
+          "Count a queue's messages in each state, at one moment.",
+          _ok("QueueCounts"), _PAST_READ, _QUEUE),
+    Route("GET /v1/queues/{keyspace}/{name}/dead", Need.GRANT, lambda api: api.queues.dead_letters, "listDeadLetters",
+          "List one page of dead letters, in the order of their ids.",
+          _ok("DeadLetterPage"), _READ, f"{_QUEUE} letterLimit letterCursor"),
+    Route("POST /v1/queues/{keyspace}/{name}/requeue", Need.GRANT, lambda api: api.queues.requeue, "requeueDead",
+          "Deliver one dead letter again, or all, with no attempts used.",
+          _ok("Requeued"), _WRITE, f"{_QUEUE} letterId allLetters"),
+    Route("POST /v1/queues/{keyspace}/{name}/purge", Need.GRANT, lambda api: api.queues.purge, "purgeDead",
+          "Delete one dead letter, or all.",
+          _ok("Purged"), _WRITE, f"{_QUEUE} letterId allLetters"),
 )
 
 _WORKFLOWS = (
@@ -527,7 +566,14 @@ _NODE = (
 )
 # fmt: on
 
-BY_TAG = {"data": _DATA, "workflows": _WORKFLOWS, "cluster": _CLUSTER, "credentials": _CREDENTIALS, "node": _NODE}
+BY_TAG = {
+    "data": _DATA,
+    "queues": _QUEUES,
+    "workflows": _WORKFLOWS,
+    "cluster": _CLUSTER,
+    "credentials": _CREDENTIALS,
+    "node": _NODE,
+}
 ROUTES = {route.name: route for routes in BY_TAG.values() for route in routes}
 assert len(ROUTES) == sum(map(len, BY_TAG.values())), "a route is declared twice"
 

@@ -55,9 +55,11 @@ KEYED_RUNS = {
     "cancelRun": ("/{n}/cancel", None),
     "forkRun": ("/{n}/fork", {"from_step": "1", "id": "{n}-new"}),
 }
+KEYED_QUEUES = {"enqueue", "ack", "nack", "queueTxn"}  # see test_queues.py
 REFUSING = {
     "deleteRun", "retryRun", "putSchedule", "deleteSchedule", "pauseSchedule", "resumeSchedule", "deleteKeyspace",
     "changeRole", "removeMember", "removeHost", "splitShard", "mergeShard", "correctTime", "createToken", "rotateToken",
+    "claim", "requeueDead", "purgeDead",
 }  # fmt: skip
 
 
@@ -144,7 +146,7 @@ async def keyed_run_request(api, operation):
 
 
 async def test_every_write_honours_the_key_or_refuses_it_or_is_harmless_to_repeat():
-    honouring = {operation for operation, _, _ in KEYED} | KEYED_RUNS.keys()
+    honouring = {operation for operation, _, _ in KEYED} | KEYED_RUNS.keys() | KEYED_QUEUES
     assert honouring == {name for name, route in WRITES.items() if honours_key(route)}
     assert sorted([*honouring, *REFUSING, *HARMLESS]) == sorted(WRITES)
 

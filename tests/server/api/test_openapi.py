@@ -148,6 +148,7 @@ CROSS_RULES = re.compile(
     "|specify either input or args|the payload cannot be stored|the .* bytes after escaping|.* cannot be a run id"
     "|(invalid|the) cron expression|unknown time zone|.* cannot be a schedule name"
     "|the fork's id must|run .* has recorded no step"
+    "|the receipt is|the queue was created|the name of a queue|specify either a dead|a message needs either"
     "|(a|the|the value of) tag|there are [0-9]+ tags"
     "|(malformed body: )?(an etcd keyspace cannot|only an etcd keyspace has)"
     "|a transaction needs|malformed transaction: Invalid base64|pin requires revision|since requires the pin"

@@ -145,12 +145,16 @@ def ttl_in(query: Mapping[str, bytes]) -> int:
     return ttl_ms_of(float(text) if len(text) <= 40 and _DECIMAL.fullmatch(text) else math.nan)
 
 
-def wait_in(query: Mapping[str, bytes], seconds_max: int) -> float:
-    """?wait= in seconds, or 0 without it."""
-    text = query.get("wait", b"0")
+def seconds_in(query: Mapping[str, bytes], name: str, seconds_max: int) -> float:
+    """0 without the parameter."""
+    text = query.get(name, b"0")
     if len(text) > 40 or not _DECIMAL.fullmatch(text) or float(text) > seconds_max:
-        raise Invalid(f"wait must be a number of seconds from 0 to {seconds_max}")
+        raise Invalid(f"{name} must be a number of seconds from 0 to {seconds_max}")
     return float(text)
+
+
+def wait_in(query: Mapping[str, bytes], seconds_max: int) -> float:
+    return seconds_in(query, "wait", seconds_max)
 
 
 def flag_in(query: Mapping[str, bytes], name: str) -> bool:

@@ -9,8 +9,10 @@ from kvstore.base.errors import REASONS, Code, Retry
 from kvstore.base.limits import FACTOR_PREFIX, LONG_KEY_BYTES_MAX, TTL_MS_MAX, TXN_OPERATIONS_MAX, Limits
 from kvstore.base.policy_document import CredentialUpdate, NewCredential, PolicyDocument, Rotation
 from kvstore.base.site import Opening, SiteChange
+from kvstore.queues.settings import SECONDS_MAX
 from kvstore.runs.views import RunDetail, RunPage, ScheduleDetail, SchedulePage, StreamEnd, StreamPage
 from kvstore.server.api.rest.openapi_documents import REFERENCE, administrative_schemas
+from kvstore.server.api.rest.queue_documents import TXN_MESSAGES_MAX, Acknowledgement, Delivery, Rejection
 from kvstore.server.api.rest.run_documents import ForkRun, PutSchedule, SignalRun, StartRun
 from kvstore.server.api.rest.txn_document import NUMBERS, OPERATORS
 from kvstore.server.meta.archives import ArchiveReport, RestoredFrom
@@ -77,6 +79,7 @@ def schemas(limits: Limits) -> Json:
         **_batch_schemas(limits),
         **_txn_schemas(limits),
         **_lease_schemas(),
+        **_queue_schemas(_txn_schemas(limits)),
         **_workflow_schemas(),
         **_struct_schemas(
             NewCredential, CredentialUpdate, Rotation, PolicyDocument, ArchiveReport, RestoredFrom, SiteChange, Opening
@@ -121,6 +124,32 @@ def _struct_schemas(*structs: type[msgspec.Struct]) -> Json:
     return schemas
 
 
+def _queue_schemas(txn: Json) -> Json:
+    flag, value, fence = {"type": "boolean"}, _binary("value"), _binary("fence")
+    message = _object({"id": _TEXT, "attempt": _COUNT, "receipt": _TEXT}, value | fence)
+    name = {**_TEXT, "minLength": 1}
+    options = {"delay": {"type": "number", "minimum": 0, "maximum": SECONDS_MAX}, "dedup_id": name, "key": _TEXT}
+    lists = {"ack": "Acknowledgement", "enqueue": "NewMessage"}
+    parts = {part: {**_array(reference(one)), "maxItems": TXN_MESSAGES_MAX} for part, one in lists.items()}
+    ids = {**_array(_TEXT), "description": "Of the messages in `enqueue`, or of those that they duplicate."}
+    return {
+        **_struct_schemas(Delivery, Rejection, Acknowledgement),
+        "Enqueued": _object({"id": _TEXT, "created": {**flag, "description": "False for a known dedup_id."}}),
+        "QueueMessage": {**message, "allOf": [_one_of(*value), _one_of(*fence)]},
+        "Acknowledged": _object({"id": _TEXT, "deleted": {**flag, "description": "False if it was already gone."}}),
+        "Rejected": _object({"id": _TEXT, "retried": {**flag, "description": "False if it is now a dead letter."}}),
+        "Extended": _object({"id": _TEXT, "visibility": {"type": "number"}}),
+        "NewMessage": {**_object({"queue": name}, value | options), **_one_of(*value)},
+        "QueueTxn": _object({}, {part: txn["Txn"]["properties"][part] for part in ("compare", "then")} | parts),
+        "QueueTxnDone": _object({**txn["TxnDone"]["properties"], "ids": ids}),
+        "QueueCounts": _object(dict.fromkeys(("ready", "delayed", "claimed", "dead"), _COUNT)),
+        "DeadLetter": {**_object({"id": _TEXT, "attempts": _COUNT, "error": _TEXT}, value), **_one_of(*value)},
+        "DeadLetterPage": _object({"letters": _array(reference("DeadLetter")), "cursor": {"type": ["string", "null"]}}),
+        "Requeued": _object({"requeued": _COUNT}),
+        "Purged": _object({"purged": _COUNT}),
+    }
+
+
 def _workflow_schemas() -> Json:
     flag = {"type": "boolean"}
     return {
@@ -160,6 +189,8 @@ def _data_schemas() -> Json:
         "allOf": [_one_of("key", "key_base64"), _one_of("value", "value_base64")],
     }
     cursor = {"type": ["string", "null"], "description": "Pass it with the same query to continue. Null at the end."}
+    # These match no value. TypeScript lets code read a field of a scan's item only if every kind of page declares it.
+    no_value = {name: {**schema, "not": {}} for name, schema in value.items()}
     page = {"cursor": cursor, "revision": _COUNT}
     loose = {"consistent": {"const": False, "description": "Present if the pages together may not be one moment."}}
     ttl = {"type": ["number", "null"], "description": "Seconds left, or null if the key does not expire."}
@@ -172,7 +203,7 @@ def _data_schemas() -> Json:
         "DeleteDone": _object({"deleted": {"type": "boolean"}, "revision": {**_COUNT, "description": "0 = absent"}}),
         "Page": _object({"items": {"type": "array", "items": reference("KeyValue")}, **page}, loose),
         "KeyPage": _object({"items": {"type": "array", "items": reference("KeyOnly")}, **page}, loose),
-        "KeyOnly": {**_object(revisions, key), **_one_of(*key)},
+        "KeyOnly": {**_object(revisions, key | no_value), **_one_of(*key)},
         "Counted": _object({"count": _COUNT, "cursor": cursor}, loose),
         "Folder": {**_object({}, key), **_one_of(*key), "description": "A prefix that ends with the delimiter."},
         "FolderPage": _object(

@@ -183,12 +183,21 @@ class RangeEndpoint:
         )
 
     async def read_page(
-        self, service: DataService, keyspace: str, span: Span, *, limit: int, reverse: bool, timeout_ms: int
+        self,
+        service: DataService,
+        keyspace: str,
+        span: Span,
+        *,
+        limit: int,
+        reverse: bool,
+        timeout_ms: int,
+        keys_only: bool = False,
+        snapshot: SnapshotToken | None = None,
     ) -> Page:
-        """One linearizable page, whose cursor continues into the next shard."""
+        """One page of the present or of a snapshot, whose cursor continues into the next shard."""
         page, rest, _, _ = await self._page(
-            service, keyspace, span, kind=Scan, limit=limit, reverse=reverse, staleness=LINEARIZABLE, snapshot=None,
-            deadline=_deadline(timeout_ms),
+            service, keyspace, span, kind=ScanKeys if keys_only else Scan, limit=limit, reverse=reverse,
+            staleness=LINEARIZABLE, snapshot=snapshot, deadline=_deadline(timeout_ms),
         )  # fmt: skip
         return _continued(page, rest, reverse=reverse)
 
