@@ -21,10 +21,9 @@ from tests.manual.steps import matches, surroundings
 
 # tests/cli/test_readme.py and test_samples.py run these against `kvstore dev`.
 ON_THREE_NODES = {f"{name}.md" for name in ["README", "tutorial", "client", "watch", "leases", "http", "failures"]}
+ON_THREE_NODES.add("other-languages.md")  # in test_other_languages.py
 # Their shell samples install, configure or start a cluster.
-OWN_CLUSTER = {
-    f"{name}.md" for name in ["etcd", "etcd-migration", "installing", "keyspaces", "other-languages", "security"]
-}
+OWN_CLUSTER = {f"{name}.md" for name in ["etcd", "etcd-migration", "installing", "keyspaces", "security"]}
 # Commands that reach other machines may run only on those of tests/deploy/hosts.py.
 OWN_CLUSTER |= {page for page, text in PAGES.items() if re.search(r"^(scp|ssh) |/client\.env", text, re.MULTILINE)}
 GUIDES = (
