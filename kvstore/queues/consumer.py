@@ -39,6 +39,15 @@ class Spawn(Protocol):
         """Start a task whose error matters only to those who ask for its result."""
 
 
+class Turn(Protocol):
+    """A place that a caller needs before it may have a message."""
+
+    async def acquire(self) -> None: ...
+
+    def release(self) -> None:
+        """Does nothing unless it is held."""
+
+
 class Consumer:
     def __init__(
         self,
@@ -62,14 +71,25 @@ class Consumer:
         self._undoing: list[asyncio.Task[None]] = []
 
     async def claim(
-        self, store: Store, timeout: float | None, visibility: float, *, waits_for_room: bool = True
+        self,
+        store: Store,
+        timeout: float | None,
+        visibility: float,
+        turn: Turn | None = None,
+        *,
+        waits_for_room: bool = True,
     ) -> Message | None:
-        """A full keyspace refuses a claim only once its overdraft is used up. That waits, if `waits_for_room`."""
+        """A full keyspace refuses a claim only once its overdraft is used up. That waits, if `waits_for_room`.
+
+        `turn` is acquired once there is a message to claim, and is still held if one is returned.
+        """
         now, warned = asyncio.get_running_loop().time, False
         deadline = math.inf if timeout is None else now() + timeout
         self._callers += 1
         try:
             while choice := await self._find(store, deadline) or await self._wait(store, deadline):
+                if turn is not None:
+                    await self._await_turn(turn, *choice)
                 taking = self._spawn(self._take(store, *choice, visibility))
                 try:
                     left = None if timeout is None else max(deadline - now(), REQUEST_SECONDS)
@@ -79,7 +99,11 @@ class Consumer:
                 except BaseException:
                     self._undoing.append(undoing := self._spawn(self._undo(store, *choice, taking)))
                     undoing.add_done_callback(self._undoing.remove)
+                    if turn is not None:
+                        turn.release()
                     raise
+                if turn is not None and (taking.cancelled() or taking.exception() or taking.result() is None):
+                    turn.release()
                 try:
                     if message := taking.result():
                         return message
@@ -177,6 +201,13 @@ class Consumer:
         self._chosen.add(entry.key)
         return partition, entry
 
+    async def _await_turn(self, turn: Turn, partition: Partition, entry: Entry) -> None:
+        try:
+            await turn.acquire()
+        except BaseException:
+            self._put_back(partition, entry)
+            raise
+
     async def _take(self, store: Store, partition: Partition, entry: Entry, visibility: float) -> Message | None:
         message = None
         try:
@@ -188,9 +219,15 @@ class Consumer:
                 self._spread = min(self._spread * SPREAD_GROWTH, SPREAD_MAX)
             return message
         finally:
-            self._chosen.remove(entry.key)
-            if message is None and partition in self._watchers:
-                self._watchers[partition].cancel()  # it skipped this key, which may still be there: scan again
+            if message is None:
+                self._put_back(partition, entry)
+            else:
+                self._chosen.remove(entry.key)
+
+    def _put_back(self, partition: Partition, entry: Entry) -> None:
+        self._chosen.remove(entry.key)
+        if partition in self._watchers:
+            self._watchers[partition].cancel()  # it skipped this key, which may still be there: scan again
 
     async def _undo(
         self, store: Store, partition: Partition, entry: Entry, taking: asyncio.Task[Message | None]

@@ -31,6 +31,7 @@ class Message:
     key: bytes = field(repr=False)
     token: int = field(repr=False)
     _due_key: bytes = field(repr=False)  # last known; every use checks it
+    keyspace: str = field(default="", repr=False)
     handling: Handling = field(default_factory=Handling, init=False, repr=False)
 
     @property

@@ -124,7 +124,7 @@ class Partition:
         if not isinstance(body, Found):  # an operator deleted the message
             await store.txn([], [Delete(0, due.key), Delete(0, claim.key)])
             return None
-        return Message(entry.id, body.value, attempt, claim.key, token, due.key)
+        return Message(entry.id, body.value, attempt, claim.key, token, due.key, store.keyspace)
 
     async def unclaim(self, store: Store, entry: Entry, message: Message) -> None:
         """Undo a claim that no caller received. The message gets back its place and its attempt."""

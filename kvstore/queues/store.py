@@ -28,6 +28,9 @@ class Store(Protocol):
     """One keyspace. A Client has these methods, and documents them."""
 
     @property
+    def keyspace(self) -> str: ...
+
+    @property
     def random(self) -> Random: ...
 
     def time(self) -> float: ...

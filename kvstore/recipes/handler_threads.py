@@ -5,6 +5,7 @@ Invariant: they end between IDLE_SECONDS and twice that after the last call, so 
 
 import asyncio
 import contextvars
+import sys
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 
@@ -14,8 +15,9 @@ IDLE_SECONDS = 15.0
 
 
 class HandlerThreads:
-    def __init__(self, count_max: int) -> None:
-        self._count_max = count_max
+    """The slots bound the number of calls, and a thread is started only if none is free."""
+
+    def __init__(self) -> None:
         self._pool: ThreadPoolExecutor | None = None
         self._timer: asyncio.TimerHandle | None = None
         self._running = 0
@@ -31,7 +33,7 @@ class HandlerThreads:
 
         loop = asyncio.get_running_loop()
         if self._pool is None:
-            self._pool = ThreadPoolExecutor(self._count_max, "kvstore-handler")
+            self._pool = ThreadPoolExecutor(sys.maxsize, "kvstore-handler")
             self._timer = loop.call_later(IDLE_SECONDS, self._close_if_idle)
         self._running += 1
         try:

@@ -1,11 +1,12 @@
 """A durable work queue with at-least-once delivery. See docs/queues.md. Its logic is in kvstore/queues."""
 
+from collections.abc import Sequence
 from contextlib import aclosing
 from functools import partial
 
 from prometheus_client import CollectorRegistry
 
-from kvstore.client import Client, SyncClient, SyncTransaction, TLSError, Transaction
+from kvstore.client import Client, Invalid, SyncClient, SyncTransaction, TLSError, Transaction
 from kvstore.queues.consumer import Consumer
 from kvstore.queues.control import QueueControl
 from kvstore.queues.messages import DeadLetter, Message, QueueCounts
@@ -13,7 +14,8 @@ from kvstore.queues.partition import PAGE_KEYS, Partition
 from kvstore.queues.settings import DEFAULTS, Settings, checked_count
 from kvstore.recipes.arguments import checked_name, checked_timeout, encoded
 from kvstore.recipes.bridge import Recipe, bridged, finish_in
-from kvstore.recipes.consumer_loop import ConsumerLoop, Handler, Source
+from kvstore.recipes.consumer_loop import ConsumerLoop
+from kvstore.recipes.slots import Handler, Source
 from kvstore.recipes.tasks import spawn
 
 __all__ = ["DeadLetter", "Queue", "QueueCounts"]  # journals store them under this module
@@ -80,14 +82,22 @@ class Queue[C: Client | SyncClient](Recipe[C]):
         shutdown_timeout: float = 20,
         timeout: float | None = None,
         registry: CollectorRegistry | None = None,
+        keyspaces: str | Sequence[str] | None = None,
     ) -> ConsumerLoop[C]:
         """A context manager that calls `handler(message)` in the background, for up to `concurrency` messages at once.
 
         A plain function runs in a thread. The message stays hidden while it runs, and is acknowledged if it returns
         or rejected if it raises or exceeds `timeout`. Leaving the block gives handlers `shutdown_timeout` seconds to
         finish. The loop adds its metrics to a Prometheus `registry`.
+
+        With `keyspaces`, which are names or patterns such as "tenant-*", it serves the queue of this name in each of
+        them, in place of the client's own. They take turns for `concurrency`.
         """
-        return ConsumerLoop(self._kv, self._source, handler, concurrency, shutdown_timeout, timeout, registry)
+        source = self._source if keyspaces is None else self._tenant_source
+        name = self._control.name.decode(errors="replace")
+        return ConsumerLoop(
+            self._kv, name, source, handler, concurrency, shutdown_timeout, timeout, registry, keyspaces
+        )
 
     @bridged
     async def claim(
@@ -103,12 +113,14 @@ class Queue[C: Client | SyncClient](Recipe[C]):
     @bridged
     async def extend(self, kv: Client, message: Message, visibility: float | None = None) -> None:
         """Hide the message until `visibility` seconds from now. Raises ClaimLost."""
+        _check_keyspace(kv, message)
         await self._control.extend(kv, message, visibility)
 
     @bridged
     async def ack(self, kv: Client, message: Message, *, txn: Transaction | SyncTransaction | None = None) -> None:
         """Delete the message. Raises ClaimLost. At most one transaction that acknowledges a message commits."""
         self._check_transaction(txn)
+        _check_keyspace(kv, message)
         if txn is None:
             return await self._control.ack(kv, message)
         keys = [one.key for one in self._control.ack_deletes(message)]
@@ -130,6 +142,7 @@ class Queue[C: Client | SyncClient](Recipe[C]):
         After the last attempt, or with `retry=False`, it becomes a dead letter with `str(error)`. Returns whether it
         will be retried.
         """
+        _check_keyspace(kv, message)
         return await self._control.nack(kv, message, error, delay, retry)
 
     @bridged
@@ -160,20 +173,31 @@ class Queue[C: Client | SyncClient](Recipe[C]):
         return await self._control.purge_dead(kv, id)
 
     async def _source(self, kv: Client) -> Source:
-        control = self._control
-        partitions = await control.partitions(kv, create=True)
-        consumer, visibility = _new_consumer(kv, control, partitions), control.settings.visibility
-        return Source(
-            name=control.name.decode(errors="replace"),
-            visibility=visibility,
-            new_key=partitions[0].bodies,
-            claim=partial(consumer.claim, kv, None, visibility, waits_for_room=False),  # the loop reports it
-            extend=partial(control.extend, kv),
-            ack=partial(control.ack, kv),
-            nack=partial(control.nack, kv),
-            release=partial(control.release, kv),
-            undone=consumer.undone,
-        )
+        return await _source(kv, self._control)
+
+    async def _tenant_source(self, kv: Client) -> Source:
+        return await _source(kv, QueueControl(self._control.name, self._control.settings))
+
+
+async def _source(kv: Client, control: QueueControl) -> Source:
+    partitions = await control.partitions(kv, create=True)
+    consumer, visibility = _new_consumer(kv, control, partitions), control.settings.visibility
+    return Source(
+        name=control.name.decode(errors="replace"),
+        visibility=visibility,
+        new_key=partitions[0].bodies,
+        claim=partial(consumer.claim, kv, None, visibility, waits_for_room=False),  # the loop reports it
+        extend=partial(control.extend, kv),
+        ack=partial(control.ack, kv),
+        nack=partial(control.nack, kv),
+        release=partial(control.release, kv),
+        undone=consumer.undone,
+    )
+
+
+def _check_keyspace(kv: Client, message: Message) -> None:
+    if isinstance(message, Message) and message.keyspace and message.keyspace != kv.keyspace:
+        raise Invalid(f"the message is of keyspace {message.keyspace!r}: use a Queue of kv.in_keyspace() for it")
 
 
 def _new_consumer(kv: Client, control: QueueControl, partitions: list[Partition]) -> Consumer:
