@@ -129,8 +129,7 @@ def build_app(
         events=EventsEndpoint(service, admin, node_name=node_name, cluster_id=cluster_id, writes=dashboard_writes),
         openapi=partial(_serve_description, limits),
     )
-    app.on_shutdown.extend((endpoints.events.close, endpoints.backup.close, endpoints.watch.close))
-    app.on_cleanup.append(endpoints.queues.claims.close)
+    _close_with(app, endpoints)
     _add_routes(app.router, endpoints, limits, extra_routes)
     return app
 
@@ -143,6 +142,11 @@ def _application(
     if authenticator is not None:
         app[AUTHENTICATOR] = authenticator
     return app
+
+
+def _close_with(app: web.Application, endpoints: Endpoints) -> None:
+    app.on_shutdown.extend((endpoints.events.close, endpoints.backup.close, endpoints.watch.close))
+    app.on_cleanup.append(endpoints.queues.claims.close)  # later, since a drain lets claims in flight be undone
 
 
 def _add_routes(
