@@ -212,11 +212,13 @@ class QueueEndpoint:
         self, request: web.Request, kind: type[T]
     ) -> tuple[QueueStore, QueueControl, Message, T]:
         """The request's settings override those of the claim."""
-        (store, query), name = self._begin(request, *SETTINGS), _name(request)
+        store, query = self._begin(request, *SETTINGS)
+        queue = self._queue(store, _name(request), "write")
         data = await self._bodies.read(request, SETTLEMENT_BYTES_MAX, "body")
         body = cast(T, decode_document(data, request.content_type, "body", json=kind, packed=kind))
-        message, claimed_with = read_receipt(store.keyspace, name, body.receipt)
-        return store, self._queue(store, name, "write", settings_in(query, claimed_with)), message, body
+        message, claimed_with = read_receipt(store.keyspace, queue.name, body.receipt)
+        queue.settings = settings_in(query, claimed_with)
+        return store, queue, message, body
 
     def _session(self, request: web.Request, *subject: str | bytes) -> Session:
         """One key may serve several queues and kinds of request."""
