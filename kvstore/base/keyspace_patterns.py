@@ -13,6 +13,8 @@ def is_pattern(text: str) -> bool:
 
 
 def matches(name_or_pattern: str, name: str) -> bool:
+    """If `name` is a pattern too: whether every keyspace that it matches is matched."""
     if not is_pattern(name_or_pattern):
         return name == name_or_pattern
-    return name.startswith(name_or_pattern[:-1]) and name != LOCK_KEYSPACE
+    is_reserved = name == LOCK_KEYSPACE or name[:1] in ("", "_")  # no user can create a name such as `_system`
+    return name.startswith(name_or_pattern[:-1]) and not is_reserved

@@ -10,6 +10,7 @@ from typing import Annotated, Literal
 import msgspec
 from msgspec import Meta
 
+from kvstore.base.keyspace_patterns import WILDCARD, is_pattern
 from kvstore.base.limits import (
     ETCD_HISTORY_BYTES_DEFAULT,
     ETCD_REQUEST_BYTES_DEFAULT,
@@ -30,6 +31,7 @@ RESERVED_NAMES = ("root", "anonymous")
 _NAME = "[A-Za-z0-9][A-Za-z0-9._-]{0,62}"
 
 Name = Annotated[str, Meta(extra_json_schema={"pattern": f"^{_NAME}$"})]  # enforced by check_name
+NameOrPattern = Annotated[str, Meta(extra_json_schema={"pattern": rf"^({_NAME}\*?|\*)$"})]
 Access = Literal["read", "write", "admin"]
 Role = Literal["", "monitor", "admin"]
 Kind = Literal["standard", "etcd"]
@@ -74,15 +76,18 @@ class _Document(msgspec.Struct, frozen=True, omit_defaults=True, forbid_unknown_
 
 
 class GrantEntry(_Document, frozen=True):
-    """Access to the keys of a keyspace that start with a prefix."""
+    """Access to the keys that start with a prefix, in a keyspace or in all that match a pattern such as `tenant-*`."""
 
-    keyspace: Name
+    keyspace: NameOrPattern
     access: Access
     prefix: str = ""
     prefix_base64: bytes = b""
 
     def __post_init__(self) -> None:
-        check_name(self.keyspace, "keyspace")
+        if WILDCARD in (stem := self.keyspace.removesuffix(WILDCARD)):
+            raise ValueError("a pattern of keyspaces has one *, at its end")
+        if self.keyspace != WILDCARD:
+            check_name(stem, "keyspace")
         if self.prefix and self.prefix_base64:
             raise ValueError("a grant takes prefix or prefix_base64, not both")
         if len(self.prefix_bytes) > KEY_BYTES_MAX:
@@ -108,6 +113,11 @@ class _Principal(_Document, frozen=True):
 
     def __post_init__(self) -> None:
         check_credential_name(self.name)
+
+    @property
+    def has_flexible_grants(self) -> bool:
+        """Whether it needs `Feature.FLEXIBLE_GRANTS`: a node of 0.6 could not export it."""
+        return any(is_pattern(grant.keyspace) for grant in self.grants)
 
 
 class NewCredential(_Principal, frozen=True):

@@ -9,6 +9,7 @@ from msgspec.structs import replace
 
 from kvstore.backups.backup.manifest import PER_SHARD, RESTORING, TIME_OFFSET, Keyspace, Manifest
 from kvstore.base import documents
+from kvstore.base.keyspace_patterns import matches
 from kvstore.base.policy_document import PolicyDocument
 from kvstore.base.text import duration_text
 from kvstore.remote import failure
@@ -40,7 +41,9 @@ class Selection:
     def without_grants(self, manifest: Manifest) -> list[str]:
         """The keyspaces that come back under their names without the grants that `manifest` has."""
         granted = {grant.keyspace for one in manifest.policy.credentials for grant in one.grants}
-        return [] if self.new_name else sorted(granted.intersection(self.only))
+        return (
+            [] if self.new_name else sorted({name for name in self.only if any(matches(one, name) for one in granted)})
+        )
 
     def of(self, manifest: Manifest) -> Manifest:
         """The part to restore. It keeps the whole backup's checksum, which identifies an interrupted restore."""

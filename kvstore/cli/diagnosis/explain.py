@@ -16,6 +16,7 @@ import click
 
 from kvstore.base import documents
 from kvstore.base.errors import Forbidden, NotFound
+from kvstore.base.keyspace_patterns import matches
 from kvstore.base.text import bytes_text
 from kvstore.cli import records
 from kvstore.cli.diagnosis.observed import Observed, ShardSeen, look
@@ -82,7 +83,7 @@ def _shard_of(observed: Observed, keyspace: str, key: bytes) -> ShardSeen:
 
 def _require_bounds(caller: documents.Caller, keyspace: str, key: bytes) -> None:
     """Hidden bounds locate only the keys within the caller's grants."""
-    prefixes = [field_bytes(grant, "prefix") for grant in caller["grants"] if grant["keyspace"] == keyspace]
+    prefixes = [field_bytes(grant, "prefix") for grant in caller["grants"] if matches(grant["keyspace"], keyspace)]
     if caller["role"] != "admin" and not key.startswith(tuple(prefixes)):
         raise Forbidden("finding a key's shard requires a grant on the key, or the admin role")
 

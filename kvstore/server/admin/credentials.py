@@ -17,6 +17,7 @@ from kvstore.base.errors import Conflict, Forbidden, Invalid, Timeout, Unavailab
 from kvstore.base.ids import META_SHARD
 from kvstore.base.limits import BATCH_OPERATIONS_MAX, KIB
 from kvstore.base.policy_document import CredentialEntry, NewCredential, PolicyDocument, TenantEntry
+from kvstore.base.versions import Feature
 from kvstore.server.admin.access import NodeAccess
 from kvstore.server.admin.keyspaces import KeyspaceAdmin
 from kvstore.server.admin.peers import calls
@@ -59,6 +60,8 @@ class CredentialAdmin:
     async def create(self, new: NewCredential) -> documents.IssuedToken:
         self._require_authentication()
         await self._refresh()
+        if new.has_flexible_grants:
+            self._environment.cluster_version.require(Feature.FLEXIBLE_GRANTS)
         token = None if new.certificate else _new_token()
         now_ms = self._environment.cluster_time.clock.wall_ms()
         entry = CredentialEntry(
@@ -127,6 +130,8 @@ class CredentialAdmin:
         credentials = [edits.from_entry(one) for one in document.credentials]
         # A large import takes several commits, so check all of it first.
         old, numbers = await self._refresh(), await self._numbers()
+        if any(one.has_flexible_grants for one in document.credentials):
+            self._environment.cluster_version.require(Feature.FLEXIBLE_GRANTS)
         merged = edits.set_limits(edits.add(old, credentials), document.tenants, numbers)
         if dry_run:
             return {"skipped": _skipped(merged, credentials)}

@@ -9,6 +9,7 @@ Invariant: a request resolves the name once and then names the number, so a retr
 import asyncio
 import contextlib
 import logging
+from collections.abc import Iterator
 
 from msgspec.structs import replace
 
@@ -16,6 +17,7 @@ from kvstore.base import documents
 from kvstore.base.documents.fields import warned
 from kvstore.base.errors import Invalid, KVError, NotFound, Timeout, Unavailable
 from kvstore.base.ids import DEFAULT_KEYSPACE, DEFAULT_KEYSPACE_NAME, META_SHARD
+from kvstore.base.keyspace_patterns import is_pattern, matches
 from kvstore.base.limits import FACTOR_PREFIX
 from kvstore.operations import Delete
 from kvstore.server.admin.access import NodeAccess, catch_up_meta
@@ -38,6 +40,14 @@ logger = logging.getLogger(__name__)
 QUERY_SECONDS = 2.0
 STARTUP_SECONDS = 0.5
 QUERIED_NODES_MAX = 8  # per round
+
+
+def _effects_on_grants(policy: Policy, name: str) -> Iterator[str]:
+    granted = [(key, grant.keyspace) for key, one in policy.credentials.items() for grant in one.grants]
+    if holders := sorted({key for key, keyspace in granted if keyspace == name}):
+        yield f"the grants of {listing(holders)} on {name} are deleted too, even if the keyspace is created again"
+    if holders := sorted({key for key, keyspace in granted if is_pattern(keyspace) and matches(keyspace, name)}):
+        yield f"the patterns granted to {listing(holders)} stay, and cover {name} if it is created again"
 
 
 class KeyspaceDeletion:
@@ -70,9 +80,7 @@ class KeyspaceDeletion:
         except Unavailable as error:  # also stands for a lost response
             raise Timeout(f"{error.message}; the keyspace may have been deleted") from None
         self._apply({keyspace.number})
-        holders = sorted(key for key, one in policy.credentials.items() if name in (to.keyspace for to in one.grants))
-        lost = f"the grants of {listing(holders)} on {name} are deleted too, even if the keyspace is created again"
-        return {"name": name, "number": keyspace.number, **warned([lost] if holders else [])}
+        return {"name": name, "number": keyspace.number, **warned(_effects_on_grants(policy, name))}
 
     def _on_policy(self) -> None:
         if self._policy.cache.current is not None:

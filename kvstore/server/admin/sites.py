@@ -113,6 +113,8 @@ class SiteAdmin:
     async def change(self, change: SiteChange) -> documents.SiteChanged:
         if change.credentials and not self._environment.config.root_tokens:
             raise Forbidden("the archive has credentials, but authentication is off: give the nodes --root-token-file")
+        if any(one.has_flexible_grants for one in change.credentials):
+            self._environment.cluster_version.require(Feature.FLEXIBLE_GRANTS)
         return await self._node.at_leader(META_SHARD, calls.change_site(change=change))
 
     async def open(self, ticket: str) -> None:

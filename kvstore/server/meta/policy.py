@@ -44,7 +44,7 @@ AlarmKind = Literal["NOSPACE", "CORRUPT"]
 
 
 class Grant(msgspec.Struct, frozen=True):
-    keyspace: str
+    keyspace: str  # a name or a pattern
     access: Access
     prefix: bytes = b""
 

@@ -69,7 +69,3 @@ class KeyView:
             label = after_grant + b"(hidden %0*d)" % (width, number)
             labels[bound] = min([label, *self.prefixes[following : following + 1]])
         return labels
-
-
-BLIND = KeyView.of(())
-"""Of a caller without a grant on the keyspace."""

@@ -1,16 +1,17 @@
 """A principal's role and grants, in a form that is cheap to check for every batch."""
 
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from typing import get_args
 
 from kvstore.base.key_ranges import prefix_end
+from kvstore.base.keyspace_patterns import is_pattern, matches
 from kvstore.operations import (
     Mutation,
     ReadOperation,
 )
 from kvstore.operations.traits import PUBLIC, kinds_with, needs
 from kvstore.server.meta.policy import Access, Grant, Role
-from kvstore.server.service.key_view import BLIND, KeyView
+from kvstore.server.service.key_view import KeyView
 
 _LEVELS: tuple[Access, ...] = get_args(Access)
 _RESTORES = kinds_with(lambda traits: traits.access == "admin")
@@ -25,25 +26,50 @@ def has_restore(operations: Sequence[Mutation | ReadOperation]) -> bool:
     return not _RESTORES.isdisjoint(map(type, operations))
 
 
+class _Rights:
+    """What some grants allow in one keyspace."""
+
+    __slots__ = ("prefixes", "view")
+
+    def __init__(self, grants: Iterable[Grant]) -> None:
+        found: dict[Access, set[bytes]] = {level: set() for level in _LEVELS}
+        for grant in grants:
+            for level in _LEVELS[: _LEVELS.index(grant.access) + 1]:
+                found[level].add(grant.prefix)
+        self.prefixes = {level: tuple(sorted(prefixes)) for level, prefixes in found.items()}  # b"" comes first
+        self.view = None if b"" in found["read"] else KeyView.of(found["read"])
+
+
+_NO_RIGHTS = _Rights(())
+
+
 class Principal:
+    """Invariant: it remembers nothing for each keyspace that it is asked about, since callers choose those names."""
+
     def __init__(self, name: str, role: Role = "", grants: Sequence[Grant] = ()) -> None:
         self.name = name
         self.role = role
         self.grants = grants
-        prefixes: dict[tuple[str, Access], set[bytes]] = {}
+        patterns = [grant for grant in grants if is_pattern(grant.keyspace)]
+        own: dict[str, list[Grant]] = {}
         for grant in grants:
-            for access in _LEVELS[: _LEVELS.index(grant.access) + 1]:
-                prefixes.setdefault((grant.keyspace, access), set()).add(grant.prefix)
-        self._prefixes = {key: tuple(sorted(found)) for key, found in prefixes.items()}  # b"" comes first
-        self._views = {
-            keyspace: KeyView.of(found) if found[0] else None
-            for (keyspace, access), found in self._prefixes.items()
-            if access == "read"
+            own.setdefault(grant.keyspace, []).append(grant)
+        self._named = {
+            keyspace: _Rights([*found, *(grant for grant in patterns if matches(grant.keyspace, keyspace))])
+            for keyspace, found in own.items()
         }
+        self._patterns = sorted(filter(is_pattern, own), key=len, reverse=True)
+
+    def _matched(self, keyspace: str) -> _Rights:
+        """For a keyspace that no grant names. The longest pattern that matches includes the rights of the others."""
+        for pattern in self._patterns:
+            if matches(pattern, keyspace):
+                return self._named[pattern]
+        return _NO_RIGHTS
 
     def view(self, keyspace: str) -> KeyView | None:
         """What it may see of the keyspace's keys and shard bounds. None means all."""
-        return None if self.role == "admin" else self._views.get(keyspace, BLIND)
+        return None if self.role == "admin" else (self._named.get(keyspace) or self._matched(keyspace)).view
 
     def sees(self, keyspace: str) -> bool:
         """Whether it may know the keyspace's name."""
@@ -51,17 +77,17 @@ class Principal:
 
     def has_grant(self, keyspace: str, access: Access) -> bool:
         """Whether it has this access to any part of the keyspace."""
-        return self.role == "admin" or (keyspace, access) in self._prefixes
+        return self.role == "admin" or bool(self.prefixes(keyspace, access))
 
     def prefixes(self, keyspace: str, access: Access) -> tuple[bytes, ...]:
         """The prefixes of the grants that give this access."""
-        return self._prefixes.get((keyspace, access), ())
+        return (self._named.get(keyspace) or self._matched(keyspace)).prefixes[access]
 
     def covers(self, keyspace: str, access: Access, start: bytes = b"", end: bytes = b"") -> bool:
         """Whether one grant contains all of [start, end). An empty `end` is unbounded."""
         if self.role == "admin":
             return True
-        for prefix in self._prefixes.get((keyspace, access), ()):
+        for prefix in self.prefixes(keyspace, access):
             if start.startswith(prefix) and (not (limit := prefix_end(prefix)) or b"" < end <= limit):
                 return True
         return False
@@ -81,7 +107,7 @@ class Principal:
                 if start is None:
                     allowed = self.has_grant(keyspace, level)
                 elif end is None:
-                    allowed = start.startswith(self._prefixes.get((keyspace, level), ()))
+                    allowed = start.startswith(self.prefixes(keyspace, level))
                 else:
                     allowed = self.covers(keyspace, level, start, end)
                 if not allowed:

@@ -5,6 +5,7 @@ const LIST_PAGES_MAX = 50;
 const browser = { fields: {} };
 
 const keysAddress = (changes) => addressOf("keys", { ...browser.fields, ...changes });
+const GRANT_PILLS_MAX = 64; // patterns can give more; then only the chosen keyspace's are shown
 const NO_KEY = { key: "", new: "" }, WHOLE_KEYSPACE = { ...NO_KEY, prefix: "", start: "", pages: "" };
 const openFolder = (prefix, changes) => goTo(keysAddress({ ...WHOLE_KEYSPACE, prefix: keyText(prefix), ...changes }));
 const openKey = (key, options) => goTo(keysAddress({ ...NO_KEY, key: keyText(key) }), options);
@@ -76,7 +77,8 @@ function showBrowser() {
   const grants = ownGrants(), { keyspace } = browser.fields;
   const names = grants ? grants.map((grant) => grant.keyspace) : Object.values(cluster.keyspaces);
   if (!keyspace && names.length) return goTo(keysAddress({ keyspace: names[0], prefix: browser.fields.prefix || keyText(topOf(names[0])) }), { replace: true });
-  fill(byId("grants"), JSON.stringify(grants), () => (grants ?? []).map((grant) => el(
+  const pills = grants?.filter((grant) => grants.length <= GRANT_PILLS_MAX || grant.keyspace === keyspace);
+  fill(byId("grants"), JSON.stringify(pills), () => (pills ?? []).map((grant) => el(
     "button", { type: "button", class: "pill", click: () => openFolder(decodeField(grant, "prefix"), { keyspace: grant.keyspace }) },
     `${grant.keyspace}: ${keyText(decodeField(grant, "prefix")) || "all keys"} (${grant.access})`,
   )));

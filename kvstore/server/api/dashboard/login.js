@@ -1,6 +1,7 @@
 /* Logging in and out. The token is kept in this tab's sessionStorage and is sent only in the Authorization header. */
 const IDENTITY_MS = 3_000; // how often the role and grants are fetched again
-const login = { token: recall("token"), identity: null, needed: false, asked: false, timer: 0 };
+const LOCK_KEYSPACE = "kvstore-bucket-locks"; // no pattern matches it
+const login = { token: recall("token"), identity: null, grants: [], needed: false, asked: false, timer: 0 };
 
 function recall(name) {
   try { return sessionStorage.getItem(`kvstore-${name}`) ?? ""; } catch { return ""; }
@@ -12,8 +13,9 @@ function remember(name, value) {
 
 const mayMonitor = () => !login.identity || Boolean(login.identity.role);
 const mayView = (name) => mayMonitor() || name === "keys" || (name === "workflows" && runKeyspaces().length > 0);
-/* The grants that limit access to keys, or null if nothing does. */
-const ownGrants = () => (!login.identity || login.identity.role === "admin" ? null : login.identity.grants);
+/* The grants that limit access to keys, each with the name of one keyspace, or null if nothing does. */
+const ownGrants = () => (!login.identity || login.identity.role === "admin" ? null : login.grants);
+const isPattern = (grant) => grant.keyspace.endsWith("*");
 
 function fetchWith(token, path, options) {
   const headers = { ...options?.headers, ...(token && { Authorization: `Bearer ${token}` }) };
@@ -47,11 +49,22 @@ function logOut(notice) {
   location.reload();
 }
 
+/* Adds `named`: the grants, with a pattern's repeated for each keyspace that it matches. */
+async function withKeyspaces(identity, token) {
+  let names = [];
+  if (identity.grants.some(isPattern)) {
+    const response = await fetchWith(token, "/v1/keyspaces", { signal: AbortSignal.timeout(SILENT_MS) }).catch(() => null);
+    names = response?.ok ? (await response.json()).map((row) => row.name) : [...new Set(login.grants.map((grant) => grant.keyspace))];
+  }
+  const matching = (grant) => names.filter((name) => name.startsWith(grant.keyspace.slice(0, -1)) && name !== LOCK_KEYSPACE);
+  return { ...identity, named: identity.grants.flatMap((grant) => (isPattern(grant) ? matching(grant).map((keyspace) => ({ ...grant, keyspace })) : grant)) };
+}
+
 async function refreshIdentity() {
   let identity = null;
   try {
     const response = await authorizedFetch("/v1/whoami", { signal: AbortSignal.timeout(SILENT_MS) });
-    if (response.ok) identity = await response.json();
+    if (response.ok) identity = await withKeyspaces(await response.json(), login.token);
   } catch { /* shown as a lost connection */ }
   if (!login.needed) takeIdentity(identity);
 }
@@ -59,7 +72,7 @@ async function refreshIdentity() {
 /* `identity` is null if the node did not answer. Without a role there is no event feed, so this sets the status. */
 function takeIdentity(identity) {
   login.asked = true;
-  if (identity) login.identity = identity.authentication ? identity : null;
+  if (identity) Object.assign(login, { identity: identity.authentication ? identity : null, grants: identity.named });
   if (!mayMonitor()) {
     disconnect();
     setStatus(identity ? "live" : "gone");
@@ -79,7 +92,7 @@ async function logIn(token) {
     if (response.status === 401) return "The token is wrong, expired or revoked.";
     if (response.status === 429) return "Too many attempts. Wait a moment and try again.";
     if (!response.ok) return `The node cannot check the token now (HTTP ${response.status}).`;
-    identity = await response.json();
+    identity = await withKeyspaces(await response.json(), token);
   } catch {
     return "The node did not answer.";
   }

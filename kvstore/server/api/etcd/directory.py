@@ -3,6 +3,7 @@
 import hashlib
 
 from kvstore.base.errors import Forbidden
+from kvstore.base.keyspace_patterns import is_pattern
 from kvstore.server.api.etcd import errors
 from kvstore.server.api.etcd import messages as pb
 from kvstore.server.api.etcd.request_limits import RequestLimits
@@ -111,9 +112,10 @@ class Directory:
         """The one etcd keyspace that the principal's grants name. Raises Forbidden or RpcError.
 
         Invariant: with several candidates none is chosen, so creating a keyspace never redirects a client's writes.
+                   For the same reason, a pattern names no candidate.
         """
         numbers = self._availability.keyspaces.numbers()
-        names = {grant.keyspace for grant in principal.grants}
+        names = {grant.keyspace for grant in principal.grants if not is_pattern(grant.keyspace)}
         if not names <= numbers.keys() and self._is_behind():
             raise errors.KEYSPACE_UNKNOWN()
         found = sorted([name for name in names if self._is_etcd(numbers.get(name, 0))])
