@@ -5,12 +5,12 @@ Invariant: defaults are omitted when encoding, so a new field does not change th
 """
 
 import re
-from typing import Annotated, Literal
+from typing import Annotated, Literal, get_args
 
 import msgspec
 from msgspec import Meta
 
-from kvstore.base.keyspace_patterns import WILDCARD, is_pattern
+from kvstore.base.keyspace_patterns import WILDCARD, is_pattern, matches
 from kvstore.base.limits import (
     ETCD_HISTORY_BYTES_DEFAULT,
     ETCD_REQUEST_BYTES_DEFAULT,
@@ -104,10 +104,30 @@ class GrantEntry(_Document, frozen=True):
     def prefix_bytes(self) -> bytes:
         return self.prefix_base64 or self.prefix.encode()
 
+    def __str__(self) -> str:
+        """As kvctl takes it."""
+        prefix = self.prefix_bytes.decode(errors="backslashreplace")
+        return f"{self.keyspace}:{self.access}" + (f":{prefix}" if prefix else "")
+
+    def normalized(self) -> GrantEntry:
+        """The form in which equal grants compare equal, however their prefixes were sent."""
+        return self.of(self.keyspace, self.access, self.prefix_bytes)
+
+    def shared_with(self, other: GrantEntry) -> GrantEntry | None:
+        """The access that both give, if there is any."""
+        keyspace = other.keyspace if matches(self.keyspace, other.keyspace) else self.keyspace
+        shorter, longer = sorted((self.prefix_bytes, other.prefix_bytes), key=len)
+        if not (matches(other.keyspace, keyspace) and longer.startswith(shorter)):
+            return None
+        return self.of(keyspace, min(self.access, other.access, key=get_args(Access).index), longer)
+
+
+Grants = Annotated[tuple[GrantEntry, ...], Meta(max_length=GRANTS_MAX)]
+
 
 class _Principal(_Document, frozen=True):
     name: Name
-    grants: Annotated[tuple[GrantEntry, ...], Meta(max_length=GRANTS_MAX)] = ()
+    grants: Grants = ()
     role: Role = ""
     certificate: bool = False
 
@@ -134,9 +154,17 @@ class Rotation(_Document, frozen=True):
 
 
 class CredentialUpdate(_Document, frozen=True):
-    """The credential expires `expires_seconds` from now, or never if that is null."""
+    """One atomic change. With `expires_seconds`, the credential expires that long from now, or never if it is null."""
 
-    expires_seconds: Lifetime | None
+    expires_seconds: Lifetime | msgspec.UnsetType | None = msgspec.UNSET
+    add_grants: Grants = ()
+    remove_grants: Grants = ()
+
+    def __post_init__(self) -> None:
+        if self.expires_seconds is msgspec.UNSET and not (self.add_grants or self.remove_grants):
+            raise ValueError("an update needs expires_seconds, add_grants or remove_grants")
+        if set(map(GrantEntry.normalized, self.add_grants)) & set(map(GrantEntry.normalized, self.remove_grants)):
+            raise ValueError("an update cannot both add and remove a grant")
 
 
 class CredentialEntry(_Principal, frozen=True):
@@ -147,6 +175,15 @@ class CredentialEntry(_Principal, frozen=True):
     expires_ms: UnixMs = 0
     previous_hash: Hash = ""
     previous_expires_ms: UnixMs = 0
+    removed_grants: Grants = ()  # the latest that updates have removed
+
+    @property
+    def has_flexible_grants(self) -> bool:
+        return bool(self.removed_grants) or super().has_flexible_grants
+
+    def may_have_lost(self, grant: GrantEntry) -> bool:
+        """Whether an update may have removed the grant, as opposed to the deletion of its keyspace."""
+        return grant not in self.grants and (grant in self.removed_grants or len(self.removed_grants) == GRANTS_MAX)
 
 
 class TenantEntry(_Document, frozen=True):

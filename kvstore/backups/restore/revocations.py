@@ -13,9 +13,9 @@ from kvstore.backups.archive.histories import histories_in
 from kvstore.backups.archive.retention import DELETED
 from kvstore.backups.archive.view import ArchiveView
 from kvstore.backups.backup.store import Store
-from kvstore.base.policy_document import CredentialEntry
+from kvstore.base.policy_document import GRANTS_MAX, CredentialEntry, GrantEntry
 from kvstore.remote.failure import CommandFailed
-from kvstore.remote.reporting import note
+from kvstore.remote.reporting import note, warn
 
 
 def unrevoked(location: Store, archive: ArchiveView, then: ClusterManifest) -> tuple[CredentialEntry, ...]:
@@ -52,7 +52,16 @@ def as_of(
         if (now := current.get(one.name)) is None:
             continue
         if now.created_ms == one.created_ms:  # or else it was revoked, and another has taken its name
-            grants = tuple(grant for grant in one.grants if grant in now.grants or grant.keyspace in deleted)
-            now = replace(now, grants=grants)
+            grants = dict.fromkeys(left for grant in one.grants for left in _left_of(grant, now, deleted))
+            if len(grants) > GRANTS_MAX:
+                warn(f"credential {one.name} gets only {GRANTS_MAX} of its {len(grants)} remaining grants")
+            now = replace(now, grants=tuple(grants)[:GRANTS_MAX])
         kept.append(now)
     return tuple(kept)
+
+
+def _left_of(grant: GrantEntry, now: CredentialEntry, deleted: Container[str]) -> Iterable[GrantEntry]:
+    """The part of an earlier grant that has not been withdrawn. An update may have replaced it with another."""
+    if grant in now.grants or (grant.keyspace in deleted and not now.may_have_lost(grant)):
+        return [grant]
+    return filter(None, map(grant.shared_with, now.grants))

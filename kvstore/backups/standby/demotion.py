@@ -78,7 +78,7 @@ async def demote(link: Link, guest: Guest) -> list[Cut]:
         await _fence(link)
         warn(f"cluster {source.manifest.cluster} has taken over from this one; {UNARCHIVED}")
         if revived := await _revived_credentials(link, source):
-            warn(f"revoked or rotated only here; repeat that there: {', '.join(revived[:20])}")
+            warn(f"revoked, rotated or narrowed only here; repeat that there: {', '.join(revived[:20])}")
     else:
         hint = "start kvctl archive follow first"
         raise CommandFailed("REFUSED", f"the archive belongs to cluster {source.manifest.cluster}", hint=hint)
@@ -102,9 +102,15 @@ async def _revived_credentials(link: Link, source: Source) -> list[str]:
         last = await link.blocking(partial(source.archive.cluster_at, newest.replaced.get(ledger.cluster, 1) - 1))
     if last.cluster != ledger.cluster:
         return []
-    tokens = {one.name: one.token_hash for one in (await read_policy(ledger)).credentials}
+    own = {one.name: one for one in (await read_policy(ledger)).credentials}
     kept = [one for one in last.policy.credentials if one in newest.policy.credentials]
-    return sorted(one.name for one in kept if tokens.get(one.name) != one.token_hash)
+    return sorted(
+        one.name
+        for one in kept
+        if (here := own.get(one.name)) is None
+        or here.token_hash != one.token_hash
+        or any(map(here.may_have_lost, one.grants))
+    )
 
 
 async def _is_empty(ledger: Ledger) -> bool:

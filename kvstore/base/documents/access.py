@@ -39,6 +39,10 @@ class Credential(TypedDict):
     grace_until_ms: UnixMs
 
 
+class UpdatedCredential(Credential, Warned):
+    pass
+
+
 class IssuedToken(Credential):
     token: Annotated[str | None, about("Returned only once. Null for a certificate credential.")]
 

@@ -16,7 +16,14 @@ from kvstore.base.documents.fields import warned
 from kvstore.base.errors import Conflict, Forbidden, Invalid, Timeout, Unavailable
 from kvstore.base.ids import META_SHARD
 from kvstore.base.limits import BATCH_OPERATIONS_MAX, KIB
-from kvstore.base.policy_document import CredentialEntry, NewCredential, PolicyDocument, TenantEntry
+from kvstore.base.policy_document import (
+    CredentialEntry,
+    CredentialUpdate,
+    Grants,
+    NewCredential,
+    PolicyDocument,
+    TenantEntry,
+)
 from kvstore.base.versions import Feature
 from kvstore.server.admin.access import NodeAccess
 from kvstore.server.admin.keyspaces import KeyspaceAdmin
@@ -48,7 +55,7 @@ class CredentialAdmin:
             calls.add_credentials.handled_by(self._add_here),
             calls.revoke_credential.handled_by(self._revoke_here),
             calls.rotate_token.handled_by(self._rotate_here),
-            calls.set_credential_expiry.handled_by(self._set_expiry_here),
+            calls.set_credential_expiry.handled_by(self._update_here),
             calls.import_limits.handled_by(self._import_limits_here),
         ]
 
@@ -82,14 +89,22 @@ class CredentialAdmin:
         await self._commit(calls.revoke_credential(name=name, created_ms=current.created_ms))
         return {"name": name, "revoked": True}
 
-    async def set_expiry(self, name: str, expires_seconds: int | None) -> documents.Credential:
-        """None removes the expiry. An expired credential becomes valid again, with the same token."""
+    async def update(self, name: str, update: CredentialUpdate) -> documents.UpdatedCredential:
+        """The token stays. The leader applies the difference, so concurrent updates of other grants are kept."""
         self._require_authentication()
         current = edits.find(await self._refresh(), name)
-        expires_ms = _time_after(self._environment.cluster_time.clock.wall_ms(), expires_seconds)
-        return await self._commit(
-            calls.set_credential_expiry(name=name, created_ms=current.created_ms, expires_ms=expires_ms)
+        added, removed, expires_ms = update.add_grants, update.remove_grants, None
+        if added or removed:
+            self._environment.cluster_version.require(Feature.FLEXIBLE_GRANTS)
+        if update.expires_seconds is not msgspec.UNSET:
+            expires_ms = _time_after(self._environment.cluster_time.clock.wall_ms(), update.expires_seconds)
+        row = await self._commit(
+            calls.set_credential_expiry(
+                name=name, created_ms=current.created_ms, expires_ms=expires_ms, added=added, removed=removed
+            )
         )
+        new = _decode({"name": name, "role": row["role"], "grants": row["grants"]}, CredentialEntry)
+        return {**row, **warned(edits.remaining_access(new, added, removed))}
 
     async def rotate(
         self, name: str, grace_seconds: int, expires_seconds: int | msgspec.UnsetType | None = msgspec.UNSET
@@ -195,9 +210,13 @@ class CredentialAdmin:
     async def _revoke_here(self, *, name: str, created_ms: int) -> None:
         await self._policy.change(lambda policy: edits.revoke(policy, name, created_ms))
 
-    async def _set_expiry_here(self, *, name: str, created_ms: int, expires_ms: int) -> documents.Credential:
-        _decode({"name": name, "expires_ms": expires_ms}, CredentialEntry)
-        changed = await self._policy.change(lambda policy: edits.set_expiry(policy, name, created_ms, expires_ms))
+    async def _update_here(
+        self, *, name: str, created_ms: int, expires_ms: int | None, added: Grants = (), removed: Grants = ()
+    ) -> documents.Credential:
+        _decode({"name": name, "expires_ms": expires_ms or 0}, CredentialEntry)
+        changed = await self._policy.change(
+            lambda policy: edits.update(policy, name, created_ms, expires_ms, added, removed)
+        )
         return self._describe(changed.credentials[name])
 
     async def _rotate_here(

@@ -16,11 +16,20 @@ from aiohttp.typedefs import Handler
 
 from kvstore.base.errors import Forbidden, KVError, Unauthenticated
 from kvstore.base.origins import RESTORE_HEADER
-from kvstore.server.api.http.identity import CALLER, PRINCIPAL_HEADER, RECHECK, caller_of, identify, watch_access
+from kvstore.server.api.http.identity import (
+    AUDITED,
+    CALLER,
+    PRINCIPAL_HEADER,
+    RECHECK,
+    caller_of,
+    identify,
+    watch_access,
+)
 from kvstore.server.api.http.sockets import reset
 from kvstore.server.api.rest.admin import shard_of
 from kvstore.server.api.routes import ROUTES, RULES, Need, route_name
 from kvstore.server.router.forward import SIGNATURE_HEADER
+from kvstore.server.service.audit import Field
 from kvstore.server.service.authenticator import NO_GRANT, Authenticator, Caller
 from kvstore.server.service.protocol import DataService
 
@@ -110,7 +119,7 @@ class AccessControl:
 
     async def _audited(self, request: web.Request, handler: Handler, route: str) -> web.StreamResponse:
         caller = caller_of(request)
-        fields = {"action": route, "path": request.path, "outcome": "unknown"}
+        fields: dict[str, Field] = {"action": route, "path": request.path, "outcome": "unknown"}
         try:
             response = await handler(request)
             fields["outcome"] = "OK" if response.status < 400 else str(response.status)
@@ -123,6 +132,7 @@ class AccessControl:
             fields["outcome"] = error.code.name
             raise
         finally:
+            fields |= request.get(AUDITED, {})
             if "/tokens/" in route and fields["outcome"] != "OK":
                 del fields["path"]  # the caller may have given a token in place of its name
             self._authenticator.audit.record(

@@ -505,7 +505,7 @@ _CREDENTIALS = (
           "Create a credential.",
           _succeeded("IssuedToken"), _ADMIN, body=_json("NewCredential"), changes_credentials=True),
     Route("PATCH /v1/tokens/{name}", Need.ADMIN, lambda api: api.tokens.update, "updateToken",
-          "Set the expiry.",
+          "Add and remove grants, or set the expiry.",
           _succeeded("Credential"), _ADMIN, "credential", body=_json("CredentialUpdate"), changes_credentials=True),
     Route("DELETE /v1/tokens/{name}", Need.ADMIN, lambda api: api.tokens.revoke, "revokeToken",
           "Delete a credential.",

@@ -61,6 +61,7 @@ class Credential(msgspec.Struct, frozen=True, omit_defaults=True):
     expires_ms: int = 0  # 0 = never
     previous_hash: bytes = b""  # the token before the last rotation
     previous_expires_ms: int = 0
+    removed_grants: tuple[Grant, ...] = ()  # see `policy_edits.change_grants`
 
 
 class Alarm(NamedTuple):

@@ -4,7 +4,7 @@ Invariant: repeating a change has no further effect and raises no error, so a lo
 Invariant: a token hash belongs to at most one credential.
 """
 
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from typing import Any
 
 import msgspec
@@ -14,6 +14,7 @@ from kvstore.base.errors import Conflict, Invalid, NotFound
 from kvstore.base.policy_document import (
     ETCD_LIMITS,
     FIXED_SETTINGS,
+    GRANTS_MAX,
     KIND_DEFAULTS,
     ONLY_ETCD,
     CredentialEntry,
@@ -24,19 +25,22 @@ from kvstore.server.meta.policy import Credential, Grant, Policy, Tenant
 
 NO_CREDENTIAL = "there is no credential with that name"  # not quoted: a caller may pass the token by mistake
 _HASHES = ("token_hash", "previous_hash")
+_GRANTS = ("grants", "removed_grants")
 
 
 def to_entry(credential: Credential) -> CredentialEntry:
     fields = asdict(credential)
     fields.update({name: fields[name].hex() for name in _HASHES})
-    fields["grants"] = tuple(GrantEntry.of(one.keyspace, one.access, one.prefix) for one in credential.grants)
+    for name in _GRANTS:
+        fields[name] = tuple(GrantEntry.of(one.keyspace, one.access, one.prefix) for one in fields[name])
     return CredentialEntry(**fields)
 
 
 def from_entry(entry: CredentialEntry) -> Credential:
     fields = asdict(entry)
     fields.update({name: bytes.fromhex(fields[name]) for name in _HASHES})
-    fields["grants"] = tuple(Grant(one.keyspace, one.access, one.prefix_bytes) for one in entry.grants)
+    for name in _GRANTS:
+        fields[name] = tuple(Grant(one.keyspace, one.access, one.prefix_bytes) for one in fields[name])
     return Credential(**fields)
 
 
@@ -63,14 +67,59 @@ def revoke(policy: Policy, name: str, created_ms: int) -> Policy:
     return replace(policy, credentials=kept)
 
 
-def set_expiry(policy: Policy, name: str, created_ms: int, expires_ms: int) -> Policy:
-    """`created_ms` keeps a retry from changing a newer credential of the same name."""
-    current = find(policy, name)
-    if current.created_ms != created_ms:
+def update(
+    policy: Policy,
+    name: str,
+    created_ms: int,
+    expires_ms: int | None,
+    added: Sequence[GrantEntry] = (),
+    removed: Sequence[GrantEntry] = (),
+) -> Policy:
+    """`created_ms` keeps a retry from changing a newer credential of the same name. None keeps the expiry."""
+    changed = find(policy, name)
+    if changed.created_ms != created_ms:
         raise Conflict(f"credential {name} was replaced by another request")
-    until_ms = min(current.previous_expires_ms, expires_ms or current.previous_expires_ms)
-    changed = replace(current, expires_ms=expires_ms, previous_expires_ms=until_ms)
+    if expires_ms is not None:
+        until_ms = min(changed.previous_expires_ms, expires_ms or changed.previous_expires_ms)
+        changed = replace(changed, expires_ms=expires_ms, previous_expires_ms=until_ms)
+    if added or removed:
+        changed = from_entry(change_grants(to_entry(changed), added, removed))
     return replace(policy, credentials={**policy.credentials, name: changed})
+
+
+def change_grants(old: CredentialEntry, added: Sequence[GrantEntry], removed: Sequence[GrantEntry]) -> CredentialEntry:
+    """Refuses a removal that would withdraw nothing, unless `added` names the grants that keep the access.
+
+    The credential remembers its latest removals. That tells a repeated removal from a mistyped one, and keeps a restore
+    from reviving them. Once that list is full it stays full, which shows that it may be incomplete.
+    """
+    added, removed = [one.normalized() for one in added], [one.normalized() for one in removed]
+    kept = [one for one in old.grants if one not in removed]
+    for gone in removed:
+        if covering := [one for one in kept if one not in added and gone.shared_with(one) == gone]:
+            raise Conflict(
+                f"{old.name} would keep all access of {str(gone)!r} through {str(covering[0])!r}: remove that grant "
+                "too, or add it in the same update to confirm that the access stays"
+            )
+        if gone not in old.grants and gone not in old.removed_grants:
+            raise NotFound(f"{old.name} does not hold the grant {str(gone)!r}")
+    grants = tuple(dict.fromkeys([*kept, *added]))
+    if len(grants) > GRANTS_MAX:
+        raise Invalid(f"a credential may have {GRANTS_MAX} grants; a pattern such as 'tenant-*' covers many keyspaces")
+    history = [*(one for one in old.removed_grants if one not in removed), *dict.fromkeys(removed)]
+    if len(history) < GRANTS_MAX:
+        history = [one for one in history if one not in added]
+    return replace(old, grants=grants, removed_grants=tuple(history[-GRANTS_MAX:]))
+
+
+def remaining_access(new: CredentialEntry, added: Sequence[GrantEntry], removed: Sequence[GrantEntry]) -> Iterator[str]:
+    """What a credential can still do of what its removed grants allowed, other than by the added ones."""
+    if removed and new.role == "admin":
+        yield f"{new.name} has the admin role, so it keeps access to every keyspace"
+    named = {one.normalized() for one in added}
+    for gone in removed:
+        if others := [repr(str(one)) for one in new.grants if one not in named and gone.shared_with(one)]:
+            yield f"{new.name} keeps part of the access of {str(gone)!r} through {', '.join(others)}"
 
 
 def rotate(

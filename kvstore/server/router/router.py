@@ -412,6 +412,9 @@ class ShardRouter:
         routes.corrections = self.time_corrections.made
         return routes
 
+    def resend_routes(self) -> None:
+        self._map.resend()
+
     def watch_routes(self, version: int, wake: Callable[[], None], *, seconds: float) -> Callable[[], None]:
         return self._map.watch(version, wake, seconds=seconds)
 

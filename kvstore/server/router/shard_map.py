@@ -158,7 +158,11 @@ class ShardMap:
                 self._table.drop(known.id)
                 self._denied.pop(known.id, None)
                 self._stale[known.id] = None
-        self._first = self._version = self._version + 1  # a delta cannot express a removal
+        self.resend()
+
+    def resend(self) -> None:
+        """Answer every poll with the whole table: a delta cannot express a removal, nor a change of a caller's view."""
+        self._first = self._version = self._version + 1
         self._deltas.clear()
         self.on_members()
 

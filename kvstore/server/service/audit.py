@@ -1,7 +1,7 @@
 """The audit log: one JSON line per administrative action, range delete or denial.
 
 Invariant: each kind of event has its own rate limit, so a flood of denials cannot hide an administrative action.
-Invariant: callers pass no token or value, and no key but a range's bounds. Fields
+Invariant: callers pass no token or value, and no key but a range's bounds or a grant's prefix. Fields
            are cut short and escaped to ASCII.
 Invariant: no request waits for the file. A line that the file does not take goes to the node's log, and is counted.
 Invariant: lines are numbered from the node's start, so a loss anywhere further on leaves a gap.
@@ -26,6 +26,7 @@ from kvstore.system.queued_output import QueuedOutput, write_all
 logger = logging.getLogger("kvstore.audit")
 
 Event = Literal["admin", "maintenance", "backup", "restore", "delete_range", "compact", "unauthenticated", "forbidden"]
+type Field = str | int | list[str]
 EVENTS_PER_SECOND = 20
 EVENTS_BURST = 1_000
 FIELD_CHARS_MAX = 200
@@ -55,18 +56,18 @@ class AuditLog:
         if self._file is not None:
             await asyncio.to_thread(self._file.close)
 
-    def record(self, event: Event, **fields: str | int) -> None:
+    def record(self, event: Event, **fields: Field) -> None:
         if not self._throttle.allows(event, self._clock.boot_ms()):
             self._dropped[event] += 1
             self._metrics.audit_dropped += 1
         else:
             self.write(event, **fields)
 
-    def write(self, event: Event, **fields: str | int) -> None:
+    def write(self, event: Event, **fields: Field) -> None:
         """For a caller that has a rate limit of its own."""
         self._sequence += 1
         entry = {"time_ms": self._clock.wall_ms(), "node": self._node, "sequence": self._sequence, "event": event}
-        entry.update({name: one[:FIELD_CHARS_MAX] if isinstance(one, str) else one for name, one in fields.items()})
+        entry.update({name: _cut(one) for name, one in fields.items()})
         if event in self._dropped:
             entry["dropped_before"] = self._dropped.pop(event)
         line = json.dumps(entry)
@@ -81,6 +82,12 @@ class AuditLog:
         for line in lines.decode().splitlines():
             self._metrics.audit_diverted += 1
             logger.error("cannot write to %s (%s): %s", self.path, why, line)
+
+
+def _cut(field: Field) -> Field:
+    if isinstance(field, list):
+        return [one[:FIELD_CHARS_MAX] for one in field]
+    return field[:FIELD_CHARS_MAX] if isinstance(field, str) else field
 
 
 def _append(path: Path, lines: bytes) -> None:

@@ -7,7 +7,7 @@ Invariant: without a policy only root tokens work; other credentials get a retry
            expired credential while the policy may be outdated: it may have been created or extended since.
 """
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 
 import msgspec
 
@@ -58,6 +58,7 @@ class Authenticator:
         self._failures = Throttle(per_second=FAILURES_PER_SECOND, burst=FAILURES_BURST)
         self._by_proof: dict[bytes | str, tuple[Principal, int]] = {}  # with the expiry time; 0 = never
         self._by_name: dict[str, Principal] = {}
+        self.on_changed_grants: Callable[[], None] = lambda: None  # of a credential that may have connections
         self.set_root_tokens(config.root_tokens)
         policy.listeners.append(self._index)
 
@@ -66,6 +67,7 @@ class Authenticator:
         self._index()
 
     def _index(self) -> None:
+        former = self._by_name
         self._by_proof, self._by_name = {}, {"": UNRESTRICTED, ROOT.name: ROOT}
         for one in self.policy.current.credentials.values() if self.policy.current else ():
             if one.name in self._by_name:  # reserved
@@ -78,6 +80,8 @@ class Authenticator:
             if one.certificate:
                 self._by_proof[one.name] = principal, one.expires_ms
         self._by_proof.update(dict.fromkeys(self._root_hashes, (ROOT, 0)))
+        if any(former.get(name, one).grants != one.grants for name, one in self._by_name.items()):
+            self.on_changed_grants()
 
     # -- clients
 

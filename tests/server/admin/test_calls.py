@@ -120,6 +120,7 @@ revoke_credential {"name":"ann","created_ms":0} {}
 rotate_token {"name":"ann","old":"0a","new":"0b","grace_until_ms":0} PUBLIC_FIELDS
 rotate_token {"name":"ann","old":"0a","new":"0b","grace_until_ms":0,"expires_ms":0} PUBLIC_FIELDS
 set_credential_expiry {"name":"ann","created_ms":1,"expires_ms":0} PUBLIC_FIELDS
+set_credential_expiry {"name":"ann","created_ms":1,"expires_ms":null,"added":[GRANT],"removed":[GRANT]} PUBLIC_FIELDS
 import_limits {"entries":[TENANT]} {}
 """
 NESTED = {
@@ -127,6 +128,7 @@ NESTED = {
     "VERDICT": '{"shard":2,"index":9,"status":"consistent","majority_hash":null,"replicas":[]}',
     "USAGE": '{"node":"i","sizes":[[2,true,7,0,0,0,0,true]],"rates":{"1":[1.0,0.0]},"costs":{},"watches":{},"bulk":{}}',
     "CREDENTIAL": '{"name":"ann","role":"admin","certificate":true}',
+    "GRANT": '{"keyspace":"a*","access":"read"}',
     "TENANT": '{"keyspace":"a","rate_limit":5}',
     "LOADS": '{"id":[2],"data_bytes":[7],"reads":[0],"writes":[1]}',
     "OPERATOR": '{"id":1,"kind":"split","shard":2,"reason":"r","state":"done","error":"","age_seconds":1.5,'

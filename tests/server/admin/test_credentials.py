@@ -4,7 +4,14 @@ import msgspec
 import pytest
 
 from kvstore.base.errors import Conflict, Forbidden, Invalid, NotFound, Timeout, Unavailable
-from kvstore.base.policy_document import CredentialEntry, GrantEntry, NewCredential, PolicyDocument, TenantEntry
+from kvstore.base.policy_document import (
+    CredentialEntry,
+    CredentialUpdate,
+    GrantEntry,
+    NewCredential,
+    PolicyDocument,
+    TenantEntry,
+)
 from kvstore.server.meta import policy_edits
 from kvstore.server.meta.policy import Credential, Policy, Tenant, hash_token
 from tests.server.api.fake_admin import FakeAdmin
@@ -109,17 +116,17 @@ async def test_the_expiry_changes_under_the_same_name_and_token():
     token = (await admin.create(NewCredential("app", expires_seconds=10)))["token"]
     meta.now_ms += 10_000
     meta.lost_responses = [Timeout("lost")]
-    row = await admin.set_expiry("app", 60)
+    row = await admin.update("app", CredentialUpdate(60))
     assert (row["expires_ms"], row["expired"]) == (meta.now_ms + 60_000, False)
     assert meta.policy.credentials["app"].token_hash == hash_token(token)
     assert (await admin.rotate("app", 100, 200))["grace_until_ms"] == meta.now_ms + 100_000
-    assert (await admin.set_expiry("app", 5))["grace_until_ms"] == meta.now_ms + 5_000
+    assert (await admin.update("app", CredentialUpdate(5)))["grace_until_ms"] == meta.now_ms + 5_000
     meta.now_ms += 5_000
     row = await admin.rotate("app", 100, None)  # the expired token does not return
     assert (row["expires_ms"], row["grace_until_ms"]) == (None, None)
-    await admin.set_expiry("app", 5)
-    assert (await admin.set_expiry("app", None))["expires_ms"] is None
+    await admin.update("app", CredentialUpdate(5))
+    assert (await admin.update("app", CredentialUpdate(None)))["expires_ms"] is None
     with pytest.raises(NotFound):
-        await admin.set_expiry("other", 5)
+        await admin.update("other", CredentialUpdate(5))
     with pytest.raises(Conflict):
-        policy_edits.set_expiry(meta.policy, "app", created_ms=1, expires_ms=0)
+        policy_edits.update(meta.policy, "app", created_ms=1, expires_ms=0)

@@ -14,7 +14,7 @@ from msgspec import Struct
 
 from kvstore.base import documents
 from kvstore.base.limits import DEFRAG_SECONDS_MAX, SNAPSHOT_SECONDS_MAX
-from kvstore.base.policy_document import CredentialEntry, TenantEntry
+from kvstore.base.policy_document import CredentialEntry, Grants, TenantEntry
 from kvstore.base.shards import ShardDescriptor
 from kvstore.base.site import SiteChange
 from kvstore.server.admin.peers.rpc import operation
@@ -393,8 +393,10 @@ def revoke_credential(*, name: str, created_ms: int) -> None: ...
 def rotate_token(
     *, name: str, old: str, new: str, grace_until_ms: int, expires_ms: int | None = None
 ) -> documents.Credential: ...
-@operation(META_SECONDS_MAX)
-def set_credential_expiry(*, name: str, created_ms: int, expires_ms: int) -> documents.Credential: ...
+@operation(META_SECONDS_MAX)  # and its grants; the name is that of 0.6
+def set_credential_expiry(
+    *, name: str, created_ms: int, expires_ms: int | None, added: Grants = (), removed: Grants = ()
+) -> documents.Credential: ...
 @operation(META_SECONDS_MAX)
 def import_limits(*, entries: list[TenantEntry]) -> None: ...
 @operation(3.0)

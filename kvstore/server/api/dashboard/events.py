@@ -29,7 +29,7 @@ from kvstore.server.api.dashboard.notices import notices
 from kvstore.server.api.dashboard.snapshot import MapMaker, RateMeter, heat, node_rows, totals
 from kvstore.server.api.dashboard.standing import standing_of, troubles
 from kvstore.server.api.http.connection import close_on_eof
-from kvstore.server.api.http.identity import principal_of
+from kvstore.server.api.http.identity import principal_of, recheck
 from kvstore.server.api.http.sockets import reset
 from kvstore.server.api.http.sse import RETRY, event_stream, message
 from kvstore.server.api.rest.arguments import query_of
@@ -128,14 +128,6 @@ def _audience_key(principal: Principal) -> object:
     return principal.role == "admin" or tuple(principal.grants)
 
 
-def _sees_as(request: web.Request, principal: Principal) -> bool:
-    """Whether the caller's credential is still valid, and still has the same view of keys."""
-    try:
-        return _audience_key(principal_of(request)) == _audience_key(principal)
-    except KVError:
-        return False
-
-
 class EventFeed:
     """Produces events while there are subscribers."""
 
@@ -171,6 +163,15 @@ class EventFeed:
         """Raises Overloaded."""
         if self._closed or len(self._subscribers) >= SUBSCRIBERS_MAX:
             raise Overloaded(f"this node serves at most {SUBSCRIBERS_MAX} dashboard connections", retry_after_ms=5_000)
+        return self._add(principal, on_slow)
+
+    def move(self, subscriber: Subscriber, principal: Principal, on_slow: Callable[[], None]) -> Subscriber:
+        """Replace the subscription of a caller whose grants have changed. The new one begins with a hello."""
+        moved = self._add(principal, on_slow)
+        self.unsubscribe(subscriber)
+        return moved
+
+    def _add(self, principal: Principal, on_slow: Callable[[], None]) -> Subscriber:
         if self._task is None:
             self._begin()
         elif self._routing is not None:
@@ -333,8 +334,14 @@ class EventsEndpoint:
             with contextlib.suppress(ConnectionError):  # the normal end: the page was closed
                 await response.prepare(request)
                 while data := await subscriber.take():
-                    if not _sees_as(request, principal):
-                        disconnect()  # the page connects again
+                    try:
+                        recheck(request)
+                        former, principal = principal, principal_of(request)
+                        if _audience_key(principal) != _audience_key(former):  # `data` is of the former view
+                            subscriber = self.feed.move(subscriber, principal, disconnect)
+                            continue
+                    except KVError:
+                        disconnect()
                         break
                     await response.write(data)
             return response

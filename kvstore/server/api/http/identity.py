@@ -19,6 +19,7 @@ RECHECK_SECONDS = 0.5
 
 AUTHENTICATOR = web.AppKey("authenticator", Authenticator)
 CALLER = web.RequestKey("caller", Caller)
+AUDITED: web.RequestKey[dict[str, list[str]]] = web.RequestKey("audited")  # a handler's fields for its audit line
 RECHECK: web.RequestKey[Callable[[web.Request], None]] = web.RequestKey("recheck")
 
 _MAPPED = "::ffff:"  # precedes the address of an IPv4 client of a listener on [::]

@@ -63,7 +63,7 @@ TYPES: dict[str, Any] = {
     "SiteChanged": documents.SiteChanged,
     "Caller": documents.Caller,
     "Credentials": list[documents.Credential],
-    "Credential": documents.Credential,
+    "Credential": documents.UpdatedCredential,
     "IssuedToken": documents.IssuedToken,
     "Revoked": documents.Revoked,
     "PolicyImported": documents.PolicyImported,

@@ -8,10 +8,10 @@ from aiohttp import web
 from kvstore.base import documents
 from kvstore.base.errors import Invalid, NotFound
 from kvstore.base.limits import KIB, REQUEST_BYTES_MAX
-from kvstore.base.policy_document import CredentialUpdate, NewCredential, PolicyDocument, Rotation
+from kvstore.base.policy_document import CredentialUpdate, Grants, NewCredential, PolicyDocument, Rotation
 from kvstore.server.api.http.body import BodyReader, decode_json
 from kvstore.server.api.http.encoding import bytes_field, document
-from kvstore.server.api.http.identity import AUTHENTICATOR, principal_of
+from kvstore.server.api.http.identity import AUDITED, AUTHENTICATOR, principal_of
 from kvstore.server.api.rest.arguments import decode_name, query_of, segment_of
 from kvstore.server.meta.policy_edits import NO_CREDENTIAL
 from kvstore.server.service.protocol import Credentials
@@ -30,7 +30,9 @@ class TokenEndpoint:
 
     async def create(self, request: web.Request) -> web.Response:
         query_of(request, frozenset())
-        return _uncached(request, await self._credentials.create(await self._body(request, NewCredential)))
+        new = await self._body(request, NewCredential)
+        _audit_grants(request, added=new.grants)
+        return _uncached(request, await self._credentials.create(new))
 
     async def revoke(self, request: web.Request) -> web.Response:
         return document(request, await self._credentials.revoke(_name(request)))
@@ -38,7 +40,8 @@ class TokenEndpoint:
     async def update(self, request: web.Request) -> web.Response:
         name = _name(request)
         update = await self._body(request, CredentialUpdate)
-        return _uncached(request, await self._credentials.set_expiry(name, update.expires_seconds))
+        _audit_grants(request, added=update.add_grants, removed=update.remove_grants)
+        return _uncached(request, await self._credentials.update(name, update))
 
     async def rotate(self, request: web.Request) -> web.Response:
         name = _name(request)
@@ -71,6 +74,10 @@ def _name(request: web.Request) -> str:
         return decode_name(segment_of(request, 3), "credential")
     except NotFound:
         raise NotFound(NO_CREDENTIAL) from None
+
+
+def _audit_grants(request: web.Request, **fields: Grants) -> None:
+    request[AUDITED] = {name: list(map(str, grants)) for name, grants in fields.items() if grants}
 
 
 def _uncached(request: web.Request, body: object) -> web.Response:
