@@ -8,7 +8,7 @@ import asyncio
 import contextlib
 from collections.abc import Callable
 from functools import partial
-from urllib.parse import unquote
+from urllib.parse import unquote, unquote_to_bytes
 
 import msgspec
 from aiohttp import web
@@ -30,7 +30,8 @@ from kvstore.server.api.rest.admin import shard_of
 from kvstore.server.api.routes import ROUTES, RULES, Need, route_name
 from kvstore.server.router.forward import SIGNATURE_HEADER
 from kvstore.server.service.audit import Field
-from kvstore.server.service.authenticator import NO_GRANT, Authenticator, Caller
+from kvstore.server.service.authenticator import Authenticator, Caller
+from kvstore.server.service.denials import lacks_grant
 from kvstore.server.service.protocol import DataService
 
 _NO_ROUTE = "unknown route"
@@ -38,6 +39,8 @@ _STREAM = "GET /v1/stream"
 _BACKUP = "GET /v1/shards/{id}/backup"
 _EVENTS = "GET /v1/events"
 _ROUTE_POLL = "GET /v1/routes"
+_READING_PATHS = ("/v1/watch/", "/v1/snapshots/")  # with any method
+_RESTORE_PATH = "/v1/restore/"
 
 
 class _Named(msgspec.Struct):
@@ -101,7 +104,9 @@ class AccessControl:
                 case Need.IDENTITY:
                     return
                 case Need.GRANT:
-                    allowed, reason = principal.has_grant(request.match_info["keyspace"], "read"), NO_GRANT
+                    if principal.has_grant(keyspace := request.match_info["keyspace"], "read"):
+                        return
+                    raise _without_grant(request, keyspace)
                 case Need.SHARD_GRANT:
                     allowed = self._service.acting_for(caller).may_back_up(shard_of(request))
                     reason = "a backup requires read access to the whole keyspace"
@@ -138,6 +143,15 @@ class AccessControl:
             self._authenticator.audit.record(
                 "backup" if route == _BACKUP else "admin", principal=caller.name, address=caller.address, **fields
             )
+
+
+def _without_grant(request: web.Request, keyspace: str) -> Forbidden:
+    """For a caller that has none on the keyspace. Its body and query are not read, so only the path names a key."""
+    key = unquote_to_bytes(request.rel_url.raw_path.split("/", 4)[-1]) if "key" in request.match_info else None
+    only_reads = request.method in ("GET", "HEAD") or request.path.startswith(_READING_PATHS)
+    if request.path.startswith(_RESTORE_PATH):
+        return lacks_grant(keyspace, ("admin", b"", b""))
+    return lacks_grant(keyspace, ("read" if only_reads else "write", key, None))
 
 
 async def _while_allowed(request: web.Request, *, handler: Handler, streaming: bool) -> web.StreamResponse:

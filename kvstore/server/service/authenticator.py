@@ -14,6 +14,7 @@ import msgspec
 from kvstore.base.clock import Clock
 from kvstore.base.errors import Forbidden, KVError, Overloaded, Unauthenticated, Unavailable
 from kvstore.base.rate_limit import Throttle
+from kvstore.base.text import without_keys
 from kvstore.server.admin.peers.peer_api import check_signature, sign
 from kvstore.server.config.node import NodeConfig, Phase
 from kvstore.server.meta.policy import hash_token
@@ -25,7 +26,6 @@ from kvstore.server.service.principal import ROOT, UNRESTRICTED, Principal
 
 FAILURES_PER_SECOND = 5  # from one address
 FAILURES_BURST = 50
-NO_GRANT = "the caller has no grant for this operation"  # the same whether or not the keyspace exists
 
 
 class Caller(msgspec.Struct, frozen=True, gc=False):
@@ -131,7 +131,8 @@ class Authenticator:
 
     def denied(self, caller: Caller, action: str, error: KVError) -> None:
         """Count and audit the error if it is a denial."""
-        fields = {"principal": caller.name, "address": caller.address, "action": action, "reason": error.message}
+        reason = without_keys(error.message)
+        fields = {"principal": caller.name, "address": caller.address, "action": action, "reason": reason}
         if isinstance(error, Forbidden):
             self._metrics.auth_denials += 1
             self.audit.record("forbidden", **fields)

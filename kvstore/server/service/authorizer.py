@@ -1,6 +1,6 @@
 """Checks data access against the caller's grants, and hides the keyspaces that it has no grant for.
 
-Invariant: a denial names no keyspace and carries no routes.
+Invariant: a denial carries no routes, and names no keyspace or key that the caller does not know.
 """
 
 from collections.abc import Callable, Mapping, Sequence
@@ -8,13 +8,26 @@ from collections.abc import Callable, Mapping, Sequence
 from kvstore.base.errors import Forbidden, KeyspaceSuspended, KVError, NotFound, Unavailable
 from kvstore.base.ids import SYSTEM_KEYSPACE
 from kvstore.operations import Mutation, ReadOperation
+from kvstore.operations.traits import PUBLIC
 from kvstore.server.meta.policy import Access, Tenant
 from kvstore.server.service import shown
-from kvstore.server.service.authenticator import NO_GRANT, Authenticator, Caller
+from kvstore.server.service.authenticator import Authenticator, Caller
+from kvstore.server.service.denials import NO_GRANT, lacks_grant
 from kvstore.server.service.key_view import KeyView
 from kvstore.server.service.lease_owners import Owned, set_owner
 from kvstore.server.service.principal import Principal, has_restore
 from kvstore.wire.stream import Routes
+
+
+def _denial(
+    caller: Caller, principal: Principal, keyspace: str, operations: Sequence[Mutation | ReadOperation]
+) -> Forbidden:
+    """A peer may have added keys to its caller's request. A frame names its keyspace only by number."""
+    if caller.peer or not PUBLIC.issuperset(map(type, operations)):
+        return Forbidden(NO_GRANT)
+    need = principal.lacking(keyspace, operations)
+    assert need is not None
+    return lacks_grant(keyspace if principal.sees(keyspace) else None, need)
 
 
 class Authorizer:
@@ -33,7 +46,7 @@ class Authorizer:
                 raise Forbidden("the system keyspace is reserved for the store")
             principal = self._authenticator.principal(caller)
             if principal.role != "admin" and not principal.allows(self._known(keyspace), operations):
-                raise Forbidden(NO_GRANT)
+                raise _denial(caller, principal, self._known(keyspace), operations)
         except KVError as error:
             action = f"{'write' if write else 'read'} {self._name(keyspace) or keyspace}"
             self._authenticator.denied(caller, action, error)
@@ -52,7 +65,7 @@ class Authorizer:
     def check_range(self, caller: Caller, keyspace: str, access: Access, start: bytes, end: bytes) -> None:
         try:
             if not self._authenticator.principal(caller).covers(keyspace, access, start, end):
-                raise Forbidden("the range must lie within one of the caller's grants")
+                raise lacks_grant(keyspace, (access, start, end))
         except KVError as error:
             self._authenticator.denied(caller, f"{access} {keyspace}", error)
             raise

@@ -9,7 +9,7 @@ from kvstore.operations import (
     Mutation,
     ReadOperation,
 )
-from kvstore.operations.traits import PUBLIC, kinds_with, needs
+from kvstore.operations.traits import PUBLIC, Need, kinds_with, needs
 from kvstore.server.meta.policy import Access, Grant, Role
 from kvstore.server.service.key_view import KeyView
 
@@ -100,19 +100,22 @@ class Principal:
                 if self.covers(keyspace, level):
                     return True
                 break
-        if not kinds <= PUBLIC:
-            return False
+        return kinds <= PUBLIC and self.lacking(keyspace, operations) is None
+
+    def lacking(self, keyspace: str, operations: Sequence[Mutation | ReadOperation]) -> Need | None:
+        """The first need that no grant meets; one for a key or range, if there is any. They must be PUBLIC."""
+        general = None
         for operation in operations:
-            for level, start, end in needs(operation):
+            for need in needs(operation):
+                level, start, end = need
                 if start is None:
-                    allowed = self.has_grant(keyspace, level)
+                    general = general if self.has_grant(keyspace, level) else need
                 elif end is None:
-                    allowed = start.startswith(self.prefixes(keyspace, level))
-                else:
-                    allowed = self.covers(keyspace, level, start, end)
-                if not allowed:
-                    return False
-        return True
+                    if not start.startswith(self.prefixes(keyspace, level)):
+                        return need
+                elif not self.covers(keyspace, level, start, end):
+                    return need
+        return general
 
 
 ROOT = Principal("root", "admin")

@@ -96,7 +96,7 @@ async def check_stream(api, who):
             else:
                 for refusal in (reply, redirect):
                     assert (refusal.code, refusal.routes) == (Code.FORBIDDEN, ()), (who, operation)
-                    assert "default" not in refusal.message
+                    assert "default" not in refusal.message or who != "stranger"  # the others know the name
             assert (await ask(socket, frame(operation, shard=1, keyspace=1))).code == Code.FORBIDDEN
     for end, allowed in RANGES:
         async with api.stream(who) as socket:

@@ -14,7 +14,8 @@ from kvstore.server.api.etcd import messages as pb
 from kvstore.server.api.etcd.directory import Directory, Keyspace
 from kvstore.server.api.etcd.rpc import Call, Message, Method, RpcError
 from kvstore.server.meta.policy import hash_token
-from kvstore.server.service.authenticator import NO_GRANT, Authenticator, Caller
+from kvstore.server.service.authenticator import Authenticator, Caller
+from kvstore.server.service.denials import NO_GRANT
 
 _AUTHENTICATE = "/etcdserverpb.Auth/Authenticate"
 

@@ -11,8 +11,8 @@ from kvstore.server.api.etcd.rpc import Message, RpcError, Status
 from kvstore.server.api.etcd.traffic import NodeTraffic, Traffic
 from kvstore.server.meta.policy import Tenant
 from kvstore.server.meta.policy_cache import PolicyCache
-from kvstore.server.service.authenticator import NO_GRANT
 from kvstore.server.service.availability import Availability
+from kvstore.server.service.denials import NO_GRANT
 from kvstore.server.service.principal import Principal
 
 RAFT_TERM = 1
