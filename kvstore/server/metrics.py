@@ -23,6 +23,8 @@ LATENCY_BOUNDS: tuple[float, ...] = (
     0.000_1, 0.000_25, 0.000_5, 0.001, 0.002_5, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 5.0, 10.0,
 )  # fmt: skip
 """Seconds, from a cached fsync to a client timeout."""
+KEYSPACE_LATENCY_BOUNDS: tuple[float, ...] = (0.001, 0.005, 0.025, 0.1, 0.5, 2.5)
+"""Seconds. They are few, because each of up to 1,000 keyspaces has a series for each."""
 SIZE_BOUNDS: tuple[float, ...] = (1, 2, 4, 8, 16, 32, 64, 128, 256, 512, 1024, 2048, 4096)
 """Items per batch."""
 
@@ -382,6 +384,8 @@ class Metrics:
         # By the number of a keyspace that exists, in the units of `traits.cost`
         self.keyspace_cost: defaultdict[int, int] = defaultdict(int)  # work that this node's replicas accepted
         self.keyspace_shed: defaultdict[int, int] = defaultdict(int)  # work that it refused for lack of capacity
+        self.keyspace_seconds: Callable[[], Mapping[str, Histogram]] = dict  # by name
+        self.backlog_ms = 0  # while a stream dispatches frames from its backlog: how long they have waited there
 
         self._sources: dict[str, list[GaugeSource]] = {name: [] for name in _GAUGES}
         self.registry = CollectorRegistry(auto_describe=False)
@@ -470,6 +474,14 @@ class _NodeCollector(Collector):
             yield values
         yield from self._requests()
         yield from self._etcd_requests()
+        seconds = HistogramMetricFamily(
+            "kvstore_keyspace_request_seconds",
+            "Latency of the requests that this node admitted from clients. Sampled.",
+            labels=("keyspace",),
+        )
+        for name, histogram in sorted(metrics.keyspace_seconds().items()):
+            seconds.add_metric((name,), buckets=histogram.cumulative(), sum_value=histogram.sum)
+        yield seconds
 
     def _etcd_requests(self) -> Iterator[Metric]:
         calls = CounterMetricFamily("kvstore_etcd_requests", "etcd RPCs completed.", labels=("method", "code"))

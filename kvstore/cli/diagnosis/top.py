@@ -276,12 +276,13 @@ def _table(headings: Sequence[str]) -> Table:
 def _usage_table(keyspaces: Sequence[documents.KeyspaceLoad], columns: int) -> Table:
     from rich.text import Text
 
-    fields = WIDE_USAGE_COLUMNS if columns >= 100 else USAGE_COLUMNS
-    table = _table(["KEYSPACE", "STATE", *(f">{heading}" for heading in fields)])
+    is_wide = columns >= 100
+    fields = WIDE_USAGE_COLUMNS if is_wide else USAGE_COLUMNS
+    table = _table(["KEYSPACE", "STATE", *(f">{heading}" for heading in fields), *[">LATENCY"] * is_wide])
     for row in keyspaces:
         name, state = Text(row["name"], "bold"), state_of(row)
         name.truncate(NAME_COLUMNS, overflow="ellipsis")
-        figures = [_rate(row.get(field)) for field in fields.values()]
+        figures = [_rate(row.get(field)) for field in fields.values()] + [_ms(row.get("latency_ms"))] * is_wide
         table.add_row(name, Text(state, LEVELS["good" if state == "active" else "warning"]), *figures)
     return table
 

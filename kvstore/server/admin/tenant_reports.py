@@ -50,7 +50,7 @@ class TenantReports:
         self._ledger = Ledger()
         self._overdrafts = Overdrafts()
         self._metrics = multiraft.environment.metrics
-        self._operations, self._costs, self._bulk = Smoother(), Smoother(), Smoother()
+        self._operations, self._costs, self._bulk, self._timed = Smoother(), Smoother(), Smoother(), Smoother()
         self._reported_at = self._full_at = self._summed_at = self._flushed_at = -math.inf
 
     def tenants(self) -> dict[int, Tenant]:
@@ -83,6 +83,8 @@ class TenantReports:
         current = {number: self.meters[number] for number in self._router.keyspaces.numbers().values()}
         self.meters.clear()
         self.meters.update(current)
+        for meter in current.values():
+            meter.latency.begin_round(meter.admitted)
         for counters in self._metrics.keyspace_cost, self._metrics.keyspace_shed:
             for number in sorted(counters.keys() - current.keys()):
                 del counters[number]
@@ -101,6 +103,8 @@ class TenantReports:
         operations = {number: (meter.admitted, meter.refused) for number, meter in self.meters.items()}
         costs = {number: (cost.get(number, 0), shed.get(number, 0)) for number in self.meters}
         bulk = {number: (meter.bulk, 0) for number, meter in self.meters.items() if meter.bulk}
+        histograms = ((number, meter.latency.histogram) for number, meter in self.meters.items())
+        timed = {number: (one.count, round(one.sum * 1e6)) for number, one in histograms if one.sum}
         numbers, watches = self._router.keyspaces.numbers(), self._metrics.gauge("kvstore_keyspace_watches")
         return Report(
             self._multiraft.environment.node,
@@ -110,6 +114,7 @@ class TenantReports:
             {numbers[name]: int(count) for name, count in watches.items() if count and name in numbers},
             {number: dict(meter.drawn) for number, meter in self.meters.items() if meter.drawn},
             {number: rate for number, (rate, _) in self._bulk.rates(bulk, seconds).items()},
+            self._timed.rates(timed, seconds),
         )
 
     async def _send(self, report: Report) -> dict[int, Usage]:

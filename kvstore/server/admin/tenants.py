@@ -19,6 +19,7 @@ from kvstore.server.admin.tenant_reports import TenantReports
 from kvstore.server.meta.keyspaces import numbers_of, read_keyspaces
 from kvstore.server.meta.policy import Alarm, AlarmKind, Policy, Tenant
 from kvstore.server.meta.policy_edits import restrictions, with_settings
+from kvstore.server.metrics import Histogram
 from kvstore.server.quotas.overdraft import used_parts
 from kvstore.server.quotas.tenant_usage import Meter
 from kvstore.server.replica.environment import Environment
@@ -70,6 +71,7 @@ class TenantAdmin:
             metrics.add_gauge(name, partial(self._by_keyspace, value))
         metrics.add_gauge("kvstore_keyspace_cost", partial(self._by_name, metrics.keyspace_cost))
         metrics.add_gauge("kvstore_keyspace_shed_cost", partial(self._by_name, metrics.keyspace_shed))
+        metrics.keyspace_seconds = self._latencies
 
     def describe(self, number: int) -> documents.KeyspaceUsage:
         tenant, meter = self._lookup(number)
@@ -84,6 +86,7 @@ class TenantAdmin:
             "refused_per_second": round(meter.usage.refused_rate, 1),
             "cost_per_second": round(meter.usage.cost_rate, 1),
             "shed_per_second": round(meter.usage.shed_rate, 1),
+            "latency_ms": None if (latency_ms := meter.usage.latency_ms) is None else round(latency_ms, 2),
             "leases": meter.usage.leases,
             "watches": meter.usage.watches,
             "sessions": meter.usage.sessions,
@@ -162,6 +165,11 @@ class TenantAdmin:
 
     def _lookup(self, number: int) -> tuple[Tenant, Meter]:
         return self.reports.tenants().get(number, Tenant()), self.reports.meters[number]
+
+    def _latencies(self) -> dict[str, Histogram]:
+        """Only of the keyspaces that this node has served."""
+        every = ((name, self.reports.meters[number].latency.histogram) for name, number in self._numbers().items())
+        return {name: histogram for name, histogram in every if histogram.count}
 
     def _by_name(self, counters: Mapping[int, int]) -> dict[str, float]:
         return {name: counters.get(number, 0) for name, number in self._numbers().items()}

@@ -15,6 +15,8 @@ from dataclasses import dataclass, field
 import msgspec
 from msgspec.structs import replace
 
+from kvstore.server.quotas.latency import Latency
+
 REPORT_SECONDS_MAX = 7.0  # after this, a node's load is forgotten and followers' sizes replace a leader's
 IDLE_PART = 0.05  # of a rate limit: added to the nodes' demand, so that an idle node can admit its first requests
 LEASE_BYTES = 256  # counted towards the quota for each lease, so that the quota also bounds their number
@@ -45,6 +47,7 @@ class Report(msgspec.Struct, frozen=True):
     watches: dict[int, int] = {}  # by keyspace
     drawn: dict[int, dict[str, int]] | msgspec.UnsetType = msgspec.UNSET  # `Meter.drawn`, by keyspace
     bulk: dict[int, float] = {}  # by keyspace with a rate limit: the part of both `rates` that came in bulk frames
+    timed: Rates = {}  # requests, and the microseconds that they took
 
     def drawn_by(self, keyspace: int) -> dict[str, int]:
         return {} if self.drawn is msgspec.UNSET else self.drawn.get(keyspace, {})
@@ -72,6 +75,13 @@ class Usage(msgspec.Struct, omit_defaults=True):
     pins: int = 0  # a snapshot or backup has one in each shard
     overdrawn: dict[str, int] | None = None  # bytes by kind of work; None until the collector has reported them
     small_part: float = 0.5  # of `share`, what small frames can rely on
+    request_rate: float = 0.0
+    request_us_rate: float = 0.0  # the microseconds that those requests take, per second
+
+    @property
+    def latency_ms(self) -> float | None:
+        """The mean of recent requests, if there are any."""
+        return self.request_us_rate / self.request_rate / 1_000 if self.request_rate >= RATE_MIN else None
 
 
 @dataclass(slots=True)
@@ -83,6 +93,7 @@ class Meter:
     bulk: int = 0  # of both, those that came to a rate limit in bulk frames
     usage: Usage = field(default_factory=Usage)
     drawn: Counter[str] = field(default_factory=Counter)  # bytes admitted at the quota and not yet reported, by work
+    latency: Latency = field(default_factory=Latency)
 
     def learn(self, usage: Usage) -> None:
         if not usage.complete:
@@ -166,6 +177,9 @@ class Ledger:
             for keyspace in report.costs.keys() & totals.keys():
                 totals[keyspace].cost_rate += report.costs[keyspace][0]
                 totals[keyspace].shed_rate += report.costs[keyspace][1]
+            for keyspace in report.timed.keys() & totals.keys():
+                totals[keyspace].request_rate += report.timed[keyspace][0]
+                totals[keyspace].request_us_rate += report.timed[keyspace][1]
             for keyspace in report.watches.keys() & totals.keys():
                 totals[keyspace].watches += report.watches[keyspace]
         for keyspace in limits.keys() & totals.keys():

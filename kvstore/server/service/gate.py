@@ -14,6 +14,7 @@ from kvstore.base.ids import SYSTEM_KEYSPACE
 from kvstore.operations import Mutation, ReadOperation
 from kvstore.operations.snapshots import RenewSnapshot, TakeSnapshot
 from kvstore.operations.traits import PUBLIC
+from kvstore.server.quotas.latency import Sample
 from kvstore.server.service.authenticator import ANONYMOUS, Caller
 from kvstore.server.service.authorizer import Authorizer
 from kvstore.server.service.delete_audit import DeleteAudit
@@ -34,8 +35,8 @@ class Gate:
 
     def admit(
         self, keyspace: int, operations: Sequence[Mutation | ReadOperation], *, write: bool, caller: Caller = ANONYMOUS
-    ) -> None:
-        """Raises KVError if the batch is not allowed."""
+    ) -> Sample | None:
+        """Raises KVError if the batch is not allowed. Returns a Sample if it is to be timed."""
         forwarded = caller.peer  # a verified peer has already admitted this batch
         if not PUBLIC.issuperset(map(type, operations)):
             if not forwarded:
@@ -49,16 +50,17 @@ class Gate:
         if not forwarded:
             try:
                 try:
-                    self.tenants.admit(keyspace, operations, write=write)
+                    return self.tenants.admit(keyspace, operations, write=write)
                 except KeyspaceRestoring:
                     if not (self._is_restore(caller, keyspace) or self._is_backup(caller, keyspace, operations)):
                         raise
-                    self.tenants.admit(keyspace, operations, write=write, unfinished=True)
+                    return self.tenants.admit(keyspace, operations, write=write, unfinished=True)
             except KeyspaceSuspended, NotActive:  # an administrator can still back it up
                 if not self._is_backup(caller, keyspace, operations):
                     raise
                 if self.tenants.is_standby:  # it may be between two cuts
                     raise
+        return None
 
     def _is_restore(self, caller: Caller, keyspace: int) -> bool:
         return caller.restores and (self.authorizer is None or self.authorizer.may_restore(caller, keyspace))

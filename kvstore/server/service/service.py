@@ -36,6 +36,7 @@ from kvstore.operations.leases import ListLeases
 from kvstore.operations.traits import RENEWALS, TRAITS
 from kvstore.operations.two_phase import Recall
 from kvstore.server.meta.policy import Access
+from kvstore.server.quotas.latency import Sample
 from kvstore.server.replica.requests import ReplyTo, answered, refusal
 from kvstore.server.resources.long_work import LongWork, Slices
 from kvstore.server.router.attempts import error_of, error_of_failure, settles
@@ -54,6 +55,7 @@ from kvstore.server.service.key_view import KeyView
 from kvstore.server.service.lease_owners import Owned, owned_operations
 from kvstore.server.service.protocol import Continue
 from kvstore.server.service.tenants import Bucket
+from kvstore.server.service.timer import Timer
 from kvstore.server.service.watch.hub import WatchHub
 from kvstore.server.service.watch.subscription import CREDIT_BYTES, Subscription
 from kvstore.server.service.watch.watcher import Sink, Watcher
@@ -147,8 +149,11 @@ class Service:
 
     def _admit(
         self, keyspace: int, operations: Sequence[Mutation | ReadOperation], frame: Mutate | Read | Gets | Writes
-    ) -> None:
-        """Raises a definite KVError unless the caller may send these operations now. Binds the frame to the caller."""
+    ) -> Sample | None:
+        """Raises a definite KVError unless the caller may send these operations now. Binds the frame to the caller.
+
+        Returns a Sample if the request is to be timed.
+        """
         gate, caller, kind = self._gate, self._caller, type(frame)
         if kind is Gets or kind is Writes:  # single keys, which name no principal and no lease
             return gate.admit(keyspace, operations, write=kind is Writes, caller=caller)
@@ -156,12 +161,16 @@ class Service:
         if caller.peer:
             caller = Caller(caller.address, "" if gate.authorizer is None else frame.principal, peer=True)
         frame.principal = caller.name
-        gate.admit(keyspace, operations, write=kind is Mutate, caller=caller)
+        sample = gate.admit(keyspace, operations, write=kind is Mutate, caller=caller)
         if not caller.peer and (owned := owned_operations(operations)):  # a peer has bound them already
             self._bind_leases(keyspace, operations, owned, frame)
         if not frame.shard:  # routed by key, perhaps to an older leader, which would only report a malformed request
             self._router.require_support(operations)
-        return None
+        return sample
+
+    def _timer(self, sample: Sample) -> Timer:
+        environment = self._router.environment
+        return Timer(sample, environment.clock, environment.metrics.backlog_ms)
 
     def _bind_leases(
         self, keyspace: int, operations: Sequence[Mutation | ReadOperation], owned: list[Owned], frame: Mutate | Read
@@ -184,7 +193,8 @@ class Service:
             if isinstance(keyspace, Refused):
                 return reply(keyspace)
             operations = ops.decode_mutations(frame.operations, self._limits_of(keyspace), cost_max=FRAME_COST_MAX)
-            self._admit(keyspace, operations, frame)
+            if sample := self._admit(keyspace, operations, frame):
+                reply = self._timer(sample).before(reply)
             view = None if self._gate.authorizer is None else self._gate.authorizer.view(self._caller, keyspace)
         except KVError as error:
             return reply(_refusal(frame, error))
@@ -206,7 +216,8 @@ class Service:
             if isinstance(keyspace, Refused):
                 return reply(keyspace)
             operations = ops.decode_reads(frame.operations, self._limits_of(keyspace))
-            self._admit(keyspace, operations, frame)
+            if sample := self._admit(keyspace, operations, frame):
+                reply = self._timer(sample).before(reply)
             view = None if self._gate.authorizer is None else self._gate.authorizer.view(self._caller, keyspace)
             if view is not None:
                 check_changes(view, operations)
@@ -292,7 +303,8 @@ class Service:
 
     def get_keys(self, frame: Gets, reply: ReplyTo) -> None:
         try:
-            self._admit(frame.keyspace, ops.gets_of(frame.keys), frame)
+            if sample := self._admit(frame.keyspace, ops.gets_of(frame.keys), frame):
+                reply = self._timer(sample).before(reply)
         except KVError as error:
             return reply(_refusal(frame, error))
         if (bucket := self._gate.tenants.buckets.get(frame.keyspace)) is not None:
@@ -304,7 +316,8 @@ class Service:
             operations = ops.decode_mutations(frame.operations, self._limits_of(frame.keyspace))
             if not KEY_WRITES.issuperset(map(type, operations)):
                 raise Invalid("a Writes frame may contain only single-key mutations")
-            self._admit(frame.keyspace, operations, frame)
+            if sample := self._admit(frame.keyspace, operations, frame):
+                reply = self._timer(sample).before(reply)
         except KVError as error:
             return reply(_refusal(frame, error), True)
         if (bucket := self._gate.tenants.buckets.get(frame.keyspace)) is not None:
@@ -328,14 +341,15 @@ class Service:
         number = await self._router.keyspace_number(keyspace)
         frame = _write_frame(operations, timeout_ms, session, low, issued_at, keyed, request)
         try:
-            self._admit(number, operations, frame)
+            sample = self._admit(number, operations, frame)
         except DiskFull as full:
             if not frame.fingerprint:
                 raise
             return (await self._first_outcome(number, operations, frame, full, timeout_ms)).results
         audit = self._audit_of(number, operations)
         try:
-            answer = await self._sent(number, operations, frame)
+            sent = self._sent(number, operations, frame)
+            answer = await (self._timer(sample).around(sent) if sample else sent)
         except (KVError, asyncio.CancelledError) as error:
             if audit is not None and not (isinstance(error, KVError) and error.definite):
                 audit(())
@@ -396,8 +410,10 @@ class Service:
         frame = Read(0, 0, 0, timeout_ms, max_staleness_ms, msgspec.Raw(ops.encode(operations)))
         if since is not None:
             frame = ReadSince(0, 0, 0, timeout_ms, max_staleness_ms, frame.operations, revision=since)
-        self._admit(number, operations, frame)
-        answer = await self._sent(number, operations, frame)
+        if sample := self._admit(number, operations, frame):
+            answer = await self._timer(sample).around(self._sent(number, operations, frame))
+        else:
+            answer = await self._sent(number, operations, frame)
         return answer.results, answer.applied, answer.age_ms
 
     async def _send_in_view(self, view: KeyView, call: HandlerCall, operations: Sequence[Any]) -> Results:
@@ -480,7 +496,8 @@ class Service:
             frame = _write_frame(operations, timeout_ms, session, low, stamp, keyed)
         try:
             if (refused := overloaded(replica, frame)) is None:
-                self._admit(route.keyspace, operations, frame)
+                if sample := self._admit(route.keyspace, operations, frame):
+                    reply = self._timer(sample).before(reply)
                 checked = self._checked(route.keyspace, operations, frame)  # only now has the frame its leases' owners
         except KVError as error:
             if isinstance(error, DiskFull) and isinstance(frame, Mutate) and frame.fingerprint:

@@ -30,6 +30,7 @@ from kvstore.operations.snapshots import CheckCut, TakeCut
 from kvstore.operations.traits import Operation
 from kvstore.server.meta.policy import Policy, Tenant
 from kvstore.server.meta.policy_cache import PolicyCache
+from kvstore.server.quotas.latency import Sample
 from kvstore.server.quotas.quota import pass_quota
 from kvstore.server.quotas.tenant_usage import KEYSPACE_LEASES_MAX, Meter, Meters
 
@@ -130,8 +131,13 @@ class Tenants:
     def unlimited(cls) -> Tenants:
         return cls(PolicyCache(), Meters(), lambda: 0)
 
-    def admit(self, keyspace: int, operations: Sequence[Operation], *, write: bool, unfinished: bool = False) -> None:
-        """Charge the operations to the keyspace, or raise KVError. `unfinished`: they may use a restore in progress."""
+    def admit(
+        self, keyspace: int, operations: Sequence[Operation], *, write: bool, unfinished: bool = False
+    ) -> Sample | None:
+        """Charge the operations to the keyspace, or raise KVError. `unfinished`: they may use a restore in progress.
+
+        Returns a Sample if the request is to be timed.
+        """
         tenant = None
         if (policy := self._policy.current) is not None:
             if (policy.site.role != "active" or policy.site.archive) and keyspace != policy.site.locks:
@@ -146,7 +152,7 @@ class Tenants:
         cost = traits.count(operations)
         meter = self._meters.get(keyspace) if tenant is None else self._meters[keyspace]
         if meter is None:  # a frame may name any number: create nothing
-            return
+            return None
         try:
             if tenant is not None and tenant.suspended:
                 raise self._suspended()
@@ -165,6 +171,7 @@ class Tenants:
             meter.refused += cost if error.reason else 0  # a mixed frame comes back in parts
             raise
         meter.admitted += cost
+        return next(meter.latency.turns)
 
     def active(self, keyspace: int) -> Tenant:
         """The keyspace's settings. Raises KVError unless it and the cluster serve clients."""

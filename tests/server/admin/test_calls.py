@@ -126,7 +126,8 @@ import_limits {"entries":[TENANT]} {}
 NESTED = {
     "SUCCESSION": '"cluster":"c","former":"i","member":["n","j","a:1",{"zone":"z"},"",{}]',
     "VERDICT": '{"shard":2,"index":9,"status":"consistent","majority_hash":null,"replicas":[]}',
-    "USAGE": '{"node":"i","sizes":[[2,true,7,0,0,0,0,true]],"rates":{"1":[1.0,0.0]},"costs":{},"watches":{},"bulk":{}}',
+    "USAGE": '{"node":"i","sizes":[[2,true,7,0,0,0,0,true]],"rates":{"1":[1.0,0.0]},"costs":{},"watches":{},"bulk":{},'
+    '"timed":{"1":[1.0,250.0]}}',
     "CREDENTIAL": '{"name":"ann","role":"admin","certificate":true}',
     "GRANT": '{"keyspace":"a*","access":"read"}',
     "TENANT": '{"keyspace":"a","rate_limit":5}',

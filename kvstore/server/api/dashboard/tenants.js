@@ -1,7 +1,7 @@
 /* The keyspace table: usage and limits, polled while the overview is visible. */
 const TENANTS_POLL_MS = 2_000;
 const tenantPoll = { due: 0, rows: [] };
-const NO_RATES = { operations_per_second: null, refused_per_second: null, cost_per_second: null, shed_per_second: null };
+const NO_RATES = { operations_per_second: null, refused_per_second: null, cost_per_second: null, shed_per_second: null, latency_ms: null };
 
 // The rules of keyspace_load.py.
 function isThrottled(row) { return row.rate_limit > 0 && row.refused_per_second >= 1; }
@@ -29,6 +29,7 @@ function tenantRow(row) {
     cell("Operations/s", count(row.operations_per_second)), cell("Rate limit", count(row.rate_limit || null)),
     cell("Refused/s", count(row.refused_per_second)),
     cell("Cost/s", count(row.cost_per_second)), cell("Shed/s", count(row.shed_per_second)),
+    cell("Latency", millis(row.latency_ms)),
     cell("Leases", count(row.leases)), cell("Watches", count(row.watches)),
     cell("Sessions", count(row.sessions)), cell("Pins", count(row.pins)));
 }
