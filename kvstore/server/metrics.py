@@ -384,8 +384,6 @@ class Metrics:
         # By the number of a keyspace that exists, in the units of `traits.cost`
         self.keyspace_cost: defaultdict[int, int] = defaultdict(int)  # work that this node's replicas accepted
         self.keyspace_shed: defaultdict[int, int] = defaultdict(int)  # work that it refused for lack of capacity
-        self.keyspace_seconds: Callable[[], Mapping[str, Histogram]] = dict  # by name
-        self.backlog_ms = 0  # while a stream dispatches frames from its backlog: how long they have waited there
 
         self._sources: dict[str, list[GaugeSource]] = {name: [] for name in _GAUGES}
         self.registry = CollectorRegistry(auto_describe=False)
@@ -402,6 +400,7 @@ class Metrics:
         self.gc_seconds = Histogram()
         self.log_batch_entries = Histogram(SIZE_BOUNDS)
         self.entry_commands = Histogram(SIZE_BOUNDS)
+        self.keyspace_seconds: Callable[[], Mapping[str, Histogram]] = dict  # by name
 
     def _init_etcd(self) -> None:
         self.etcd_connections_dropped = 0

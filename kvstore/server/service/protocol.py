@@ -50,6 +50,8 @@ class EventSource(Protocol):
 
 
 class DataService(Protocol):
+    waited_ms: int
+    """A stream sets it while it dispatches frames from its backlog: how long they have waited there."""
     node_frames: bool
     """Whether to offer Gets and Writes to this caller."""
 

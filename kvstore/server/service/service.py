@@ -84,6 +84,8 @@ _Audit = Callable[[Sequence[Result]], None]
 class Service:
     """Implements `protocol.DataService`, which documents the methods."""
 
+    waited_ms = 0
+
     def __init__(
         self,
         router: ShardRouter,
@@ -169,8 +171,7 @@ class Service:
         return sample
 
     def _timer(self, sample: Sample) -> Timer:
-        environment = self._router.environment
-        return Timer(sample, environment.clock, environment.metrics.backlog_ms)
+        return Timer(sample, self._router.environment.clock, self.waited_ms)
 
     def _bind_leases(
         self, keyspace: int, operations: Sequence[Mutation | ReadOperation], owned: list[Owned], frame: Mutate | Read

@@ -223,11 +223,11 @@ class StreamSession:
             if not backlog.frames:
                 self._keep(self._decode(backlog.pop_message()))
             if backlog.frames:
-                self._metrics.backlog_ms = waited_ms
+                self._service.waited_ms = waited_ms
                 try:
                     self._dispatch(self._timely(self._due(used_up), waited_ms))
                 finally:
-                    self._metrics.backlog_ms = 0
+                    self._service.waited_ms = 0
             if self.paused or used_up():
                 break
         if self.closing is not None:

@@ -30,7 +30,7 @@ TOKEN_CHECKS_MAX = 16  # each may read a page of history
 
 class KeyspaceWatches:
     def __init__(
-        self, origin: bytes, source: Source, tasks: Tasks, metrics: Metrics, charge: Callable[[], None]
+        self, origin: bytes, source: Source, tasks: Tasks, metrics: Metrics, charge: Callable[[], object]
     ) -> None:
         self.count = 0
         self.weight = 0  # of all its watchers
