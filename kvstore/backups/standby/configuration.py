@@ -16,7 +16,7 @@ from kvstore.base import documents
 from kvstore.base.limits import FACTOR_PREFIX
 from kvstore.base.policy_document import PolicyDocument, TenantEntry
 
-ENTRIES_AT_ONCE = 20  # even with the largest grants, they fit in one request
+ENTRIES_AT_ONCE = 10  # even with the largest grants and removed grants, they fit in one request
 
 
 async def read_policy(ledger: Ledger) -> PolicyDocument:
