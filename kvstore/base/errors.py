@@ -150,6 +150,11 @@ REASONS: Mapping[str, CodeInfo] = {
         meaning="The lock that fences this write is no longer held.",
         hint="Acquire the lock again, and reread the data that it protects.",
     ),
+    "increment_refused": replace(
+        CODES[Code.CONFLICT],
+        meaning="A transaction increments a value that is not a decimal integer, or that could overflow 64 bits.",
+        hint="Nothing was written. Check the key that the message names.",
+    ),
     "other_arguments": replace(
         CODES[Code.CONFLICT],
         meaning="The id belongs to a workflow run that was started with other arguments.",
@@ -346,6 +351,10 @@ class FenceLost(Conflict):
     reason = "fence_lost"
 
 
+class IncrementRefused(Conflict):
+    reason = "increment_refused"
+
+
 class NodeUnhealthy(Conflict):
     reason = "node_unhealthy"
 
@@ -398,7 +407,7 @@ _BY_REASON = {
     for kind in (
         RateLimited, ShareExceeded, QuotaExceeded, KeyspaceSuspended, InvalidResumeToken, Locked, LeaseNotFound,
         FenceLost, NoSpaceAlarm, CorruptAlarm, OnlyCopyDamaged, NodeUnhealthy, UpgradePending, NotActive,
-        NotOneMoment, KeyspaceRestoring,
+        NotOneMoment, KeyspaceRestoring, IncrementRefused,
     )
 }  # fmt: skip
 

@@ -8,11 +8,11 @@ from typing import Any, Protocol, Self
 from kvstore.base.errors import Conflict, Invalid, TooLarge
 from kvstore.client.fence import Fence
 from kvstore.client.keys import Key, Value, to_bytes
-from kvstore.client.quantities import ttl_ms
-from kvstore.operations import Batch, BatchDone, Cas, Delete, Found, Get, Put, TimedCas, TimedPut, check_key
-from kvstore.operations.batches import keeping_ttl
+from kvstore.client.quantities import int64, ttl_ms
+from kvstore.operations import Add, Batch, BatchDone, Cas, Delete, Found, Get, Put, TimedCas, TimedPut, check_key
+from kvstore.operations.batches import batch_with, keeping_ttl
 
-BatchOperation = Put | Delete | Cas | Get
+BatchOperation = Put | Add | Delete | Cas | Get
 
 
 class BatchConflict(Conflict):
@@ -37,6 +37,11 @@ class BatchOperations:
         key, value = to_bytes(key), to_bytes(value)
         put = Put(0, key, value) if ttl is None else TimedPut(0, key, value, ttl_ms(ttl))
         self.operations.append(keeping_ttl(put) if keep_ttl else put)
+        return self
+
+    def incr(self, key: Key, delta: int = 1) -> Self:
+        """As `Transaction.incr`. Its result is the revision of the write, not the sum."""
+        self.operations.append(Add(0, to_bytes(key), int64("delta", delta)))
         return self
 
     def delete(self, key: Key) -> Self:
@@ -79,7 +84,7 @@ class BatchBuilder(BatchOperations):
         self._fence = fence
 
     async def commit(self, *, fence: Fence | None = None, timeout: float | None = None) -> BatchDone:
-        """Apply the batch atomically. Raises BatchConflict if a condition fails, or FenceLost."""
+        """Apply the batch atomically. Raises BatchConflict if a condition fails, FenceLost or IncrementRefused."""
         return await self._commit(self.operations, fence=self._fence if fence is None else fence, timeout=timeout)
 
 
@@ -111,12 +116,12 @@ def make_cas(
 
 def make_batch(operations: Iterable[BatchOperation], *, operations_max: int, value_bytes_max: int) -> Batch:
     """Build and validate a batch before it is sent. Raises Invalid or TooLarge."""
-    batch = Batch(0, list(operations))
+    batch = batch_with(0, operations)
     if not 0 < len(batch.operations) <= operations_max:
         raise Invalid(f"a batch must have 1 to {operations_max} operations, not {len(batch.operations)}")
     for operation in batch.operations:
-        if not isinstance(operation, (Put, Delete, Cas, Get)):
-            raise Invalid(f"a batch accepts only Put, Delete, Cas and Get, not {type(operation).__name__}")
+        if not isinstance(operation, (Put, Delete, Cas, Get, Add)):
+            raise Invalid(f"a batch accepts only Put, Add, Delete, Cas and Get, not {type(operation).__name__}")
         if not isinstance(operation.key, bytes):
             raise TypeError(
                 f"the key of a {type(operation).__name__} must be bytes, not {type(operation.key).__name__}"

@@ -28,7 +28,7 @@ from kvstore.client.keys import (
     to_bytes,
 )
 from kvstore.client.nesting import RUNNING, RunningFunction, check_may_write, join_reads, writes_allowed
-from kvstore.client.quantities import LeaseRef
+from kvstore.client.quantities import LeaseRef, int64
 from kvstore.client.transact import TransactCall
 from kvstore.operations import Delete, Found, Item, Page, Scan
 from kvstore.operations.batches import keeping_ttl
@@ -60,6 +60,14 @@ class _Attempt:
         operation = make_put(checked_key(key), to_bytes(value), ttl, lease)
         check_size(operation.value, self._call.submitter.dispatcher.value_bytes_max)
         self._active().write(keeping_ttl(operation) if keep_ttl else operation)
+
+    def incr(self, key: Key, delta: int = 1) -> None:
+        """Add to a decimal 64-bit integer at the commit. A missing key counts as 0, and a TTL or lease is kept.
+
+        Unless the transaction also reads the key, this does not conflict with other increments. If the value is not
+        such an integer, or the sum could overflow, `transact` raises IncrementRefused and writes nothing.
+        """
+        self._active().add(checked_key(key), int64("delta", delta))
 
     def delete(self, key: Key) -> None:
         """Delete the key when the transaction commits."""

@@ -9,6 +9,7 @@ Invariant: `seq` is 0 inside a batch and when no session is used.
 
 from kvstore.operations.codec import array_length, decode_mutations, decode_reads, encode, gets_of
 from kvstore.operations.keys import (
+    Add,
     Batch,
     BatchDone,
     BatchOperation,
@@ -65,11 +66,11 @@ from kvstore.operations.validation import (
 )
 
 __all__ = [
-    "Batch", "BatchDone", "BatchOperation", "Cas", "Change", "ChangePage", "Compare", "Condition", "Count", "Counted",
-    "Delete", "DeletePage", "DeleteRange", "Delta", "Failure", "Found", "Get", "GetAt", "GetTtl", "HistoryPage", "Incr",
-    "Item", "KeptPut", "KeyHistory", "LeasedPut", "Mismatch", "Mutation", "Page", "Put", "RangeDeleted", "RangeIs",
-    "ReadChanges", "ReadOperation", "Restore", "Restored", "Result", "Scan", "ScanKeys", "ScanTtls", "SetTtl",
-    "TimedCas", "TimedPage", "TimedPut", "TimedRestore", "Txn", "TxnDone", "TxnOperation", "array_length", "check_key",
-    "check_position", "check_restore", "check_txn", "check_value", "decode_mutations", "decode_reads", "encode",
-    "first_key", "gets_of",
+    "Add", "Batch", "BatchDone", "BatchOperation", "Cas", "Change", "ChangePage", "Compare", "Condition", "Count",
+    "Counted", "Delete", "DeletePage", "DeleteRange", "Delta", "Failure", "Found", "Get", "GetAt", "GetTtl",
+    "HistoryPage", "Incr", "Item", "KeptPut", "KeyHistory", "LeasedPut", "Mismatch", "Mutation", "Page", "Put",
+    "RangeDeleted", "RangeIs", "ReadChanges", "ReadOperation", "Restore", "Restored", "Result", "Scan", "ScanKeys",
+    "ScanTtls", "SetTtl", "TimedCas", "TimedPage", "TimedPut", "TimedRestore", "Txn", "TxnDone", "TxnOperation",
+    "array_length", "check_key", "check_position", "check_restore", "check_txn", "check_value", "decode_mutations",
+    "decode_reads", "encode", "first_key", "gets_of",
 ]  # fmt: skip

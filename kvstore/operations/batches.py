@@ -1,5 +1,5 @@
-"""Expresses a Batch as a Txn, and its result as the batch's own. Only a Txn can span shards, have a fence, or
-attach or keep a lease.
+"""Expresses a Batch as a Txn, and its result as the batch's own. Only a Txn can span shards, have a fence,
+increment, or attach or keep a lease.
 
 Invariant: a batch's Gets see the state before its writes, so they move to the front.
 Invariant: a fence is the first condition.
@@ -12,6 +12,7 @@ from msgspec.structs import astuple, replace
 
 from kvstore.base.errors import FenceLost, Invalid
 from kvstore.operations.keys import (
+    Add,
     Batch,
     BatchDone,
     BatchOperation,
@@ -41,10 +42,17 @@ class KeptCas(Cas, gc=False):
     """A Cas that keeps its key's TTL or lease. It is never sent: `as_txn` makes it a condition and a KeptPut."""
 
 
-_ONLY_IN_TXN = frozenset({LeasedPut, KeptPut, KeptCas})
+BatchStep = BatchOperation | Add
+"""What a caller may put in a batch."""
+_ONLY_IN_TXN = frozenset({LeasedPut, KeptPut, KeptCas, Add})
 
 
-def needs_txn(operations: Iterable[BatchOperation]) -> bool:
+def batch_with(seq: int, steps: Iterable[BatchStep]) -> Batch:
+    """If the steps `needs_txn`, the batch cannot be sent as it is."""
+    return Batch(seq, cast(list[BatchOperation], list(steps)))
+
+
+def needs_txn(operations: Iterable[BatchStep]) -> bool:
     """Whether only `as_txn` can express these operations."""
     return not _ONLY_IN_TXN.isdisjoint(map(type, operations))
 

@@ -14,7 +14,8 @@ from typing import Literal, get_args
 from msgspec.structs import replace
 
 from kvstore.base.limits import TXN_OPERATIONS_MAX
-from kvstore.operations.keys import Batch, Compare, Condition, Get, Put, Scan, Txn
+from kvstore.operations.counters import largest_put
+from kvstore.operations.keys import Add, Batch, Compare, Condition, Get, Put, Scan, Txn
 from kvstore.operations.leases import GrantLease
 from kvstore.operations.traits import Operation, adds_data, first_key
 from kvstore.operations.two_phase import Prepare
@@ -94,7 +95,9 @@ def only_otherwise(txn: Txn) -> Txn | None:
 
 
 def puts_of(txn: Txn) -> list[Put]:
-    return [one for one in (*txn.then, *txn.otherwise) if isinstance(one, Put)]
+    """What it may store, in either branch."""
+    steps = (*txn.then, *txn.otherwise)
+    return [one if isinstance(one, Put) else largest_put(one) for one in steps if isinstance(one, (Put, Add))]
 
 
 def _look_up(table: list[tuple[re.Pattern[bytes], Work | None]], key: bytes) -> Work | None:

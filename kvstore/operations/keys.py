@@ -222,6 +222,17 @@ class KeptPut(Put, tag=85, gc=False):
     """
 
 
+class Add(msgspec.Struct, array_like=True, tag=86, gc=False):
+    """An increment, only inside a Txn. It is like Incr, but returns only its revision, so Adds do not conflict.
+
+    The transaction fails if the value is not an integer, or could overflow together with the prepared Adds.
+    """
+
+    seq: int
+    key: bytes
+    delta: int
+
+
 class Compare(msgspec.Struct, array_like=True, tag=1, gc=False, frozen=True):
     """A condition on one key. A missing key has 0 for every number, and fails every comparison of its value."""
 
@@ -240,7 +251,7 @@ class RangeIs(msgspec.Struct, array_like=True, tag=2, gc=False, frozen=True):
 
 
 Condition = Compare | RangeIs
-TxnOperation = Put | TimedPut | LeasedPut | KeptPut | Delete | Get | Scan | DeleteRange
+TxnOperation = Put | TimedPut | LeasedPut | KeptPut | Add | Delete | Get | Scan | DeleteRange
 
 
 class Txn(msgspec.Struct, array_like=True, tag=22, gc=False):

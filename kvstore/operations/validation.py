@@ -19,7 +19,9 @@ from kvstore.base.limits import (
     Limits,
 )
 from kvstore.base.position import Piece
+from kvstore.operations.counters import COUNTER_RANGE
 from kvstore.operations.keys import (
+    Add,
     Batch,
     BatchOperation,
     Cas,
@@ -88,6 +90,11 @@ def check_seq(seq: int) -> None:
 def _check_revision(revision: int) -> None:
     if not 0 <= revision < 1 << 63:
         raise Invalid("a revision must be 0 to 2^63 - 1")
+
+
+def _check_delta(delta: int) -> None:
+    if delta not in COUNTER_RANGE:
+        raise Invalid("an increment must fit in a signed 64-bit integer")
 
 
 def check_ttl(ttl_ms: int, *, least: int) -> None:
@@ -162,7 +169,7 @@ def check_restore(operation: Restore, limits: Limits) -> None:
 
 
 def check_mutation(
-    operation: BatchOperation | Batch | Txn | DeleteRange | Restore | Incr | SetTtl, limits: Limits
+    operation: BatchOperation | Batch | Txn | DeleteRange | Restore | Incr | Add | SetTtl, limits: Limits
 ) -> None:
     check_seq(operation.seq)
     # The usual steps of a transaction come first, because an isinstance check that fails is slow for a Struct.
@@ -191,14 +198,17 @@ def check_mutation(
         case Incr() | SetTtl():
             check_key(operation.key)
             check_ttl(operation.ttl_ms, least=0)
-            if isinstance(operation, Incr) and not -(1 << 63) <= operation.delta < 1 << 63:
-                raise Invalid("an increment must fit in a signed 64-bit integer")
+            if isinstance(operation, Incr):
+                _check_delta(operation.delta)
         case Cas():
             check_key(operation.key)
             _check_cas(operation, limits)
         case Put():
             check_key(operation.key)
             check_value(operation.value, limits)
+        case Add():
+            check_key(operation.key)
+            _check_delta(operation.delta)
         case _:
             check_key(operation.key)
 

@@ -25,8 +25,8 @@ from kvstore.server.resources.long_work import finish
 
 @click.command(
     epilog="A condition compares a key's value, mod_revision, create_revision, version or lease, with an optional op "
-    '(==, !=, <, >), or has "absent": true. The operations are put, delete, get, scan and delete_range. '
-    "Use key_base64 and value_base64 for binary data.\n\n\b\nExample document:\n"
+    '(==, !=, <, >), or has "absent": true. The operations are put, incr (with a delta), delete, get, scan and '
+    "delete_range. Use key_base64 and value_base64 for binary data.\n\n\b\nExample document:\n"
     '  {"compare": [{"key": "fruit", "value": "apple"}],\n'
     '   "then": [{"op": "put", "key": "fruit", "value": "pear"}, {"op": "delete", "key": "order"}],\n'
     '   "else": [{"op": "get", "key": "fruit"}]}'
@@ -105,4 +105,4 @@ def _describe(operation: ops.TxnOperation, result: ops.Result) -> Iterator[str]:
         case _ if isinstance(operation, ops.Delete):
             yield f"delete {key}: {'deleted' if result else 'nothing to delete'}"
         case _:
-            yield f"put {key}: ok, revision {result}"
+            yield f"{'incr' if isinstance(operation, ops.Add) else 'put'} {key}: ok, revision {result}"

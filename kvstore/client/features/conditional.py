@@ -14,7 +14,6 @@ from kvstore.client.dispatch.submitter import Submitter
 from kvstore.client.fence import Fence, checked_fence
 from kvstore.client.quantities import LeaseRef, lease_id, ttl_ms
 from kvstore.operations import (
-    Batch,
     BatchDone,
     Cas,
     Condition,
@@ -34,7 +33,7 @@ from kvstore.operations import (
     encode,
     first_key,
 )
-from kvstore.operations.batches import TTL_AND_LEASE, as_txn, batch_result, fenced, unfenced
+from kvstore.operations.batches import TTL_AND_LEASE, as_txn, batch_result, batch_with, fenced, unfenced
 from kvstore.operations.begun_work import only_otherwise
 from kvstore.operations.leases import home_key
 
@@ -113,7 +112,7 @@ async def batch(
     lease: LeaseRef | None = None,
 ) -> BatchDone | Mismatch:
     """Apply operations as a Batch would, behind a fence. `lease` applies to each write. Raises FenceLost."""
-    checked, whole = checked_fence(fence), Batch(0, list(operations))
+    checked, whole = checked_fence(fence), batch_with(0, operations)
     txn = fenced(as_txn(whole, 0 if lease is None else lease_id(lease)), checked)
     done = await send(submitter, make_txn(txn.conditions, txn.then, txn.otherwise), timeout)
     return batch_result(whole, unfenced(done, checked))

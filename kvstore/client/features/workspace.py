@@ -13,6 +13,7 @@ from kvstore.base.errors import TooLarge
 from kvstore.base.key_ranges import key_after
 from kvstore.base.limits import SCAN_KEYS_MAX, TXN_OPERATIONS_MAX, TXN_READ_KEYS_MAX
 from kvstore.operations import (
+    Add,
     Compare,
     Condition,
     Delete,
@@ -26,6 +27,7 @@ from kvstore.operations import (
     Scan,
     TxnOperation,
 )
+from kvstore.operations.counters import COUNTER_RANGE, incremented, refusal
 from kvstore.operations.folders import PROBE_KEYS, Bounds, Child, Level
 
 
@@ -58,7 +60,7 @@ class Workspace:
         self._fetched = RangeSet()  # in these ranges, a key without a record is absent
         self._read: dict[bytes, None] = {}
         self.scanned = RangeSet()
-        self._writes: dict[bytes, Put | Delete] = {}  # each is later than any range delete that covers it
+        self._writes: dict[bytes, Put | Add | Delete] = {}  # each is later than any range delete that covers it
         self.range_deletes: list[DeleteRange] = []
         self._deleted = RangeSet()
         self._joined: dict[object, Condition] = {}  # of reads through the client; see nesting.py
@@ -67,7 +69,12 @@ class Workspace:
     # -- fetching
     def needs(self, key: bytes) -> bool:
         """Whether the key must be fetched before it is read."""
-        return not (key in self._records or key in self._writes or key in self._fetched or key in self._deleted)
+        return not (
+            key in self._records
+            or (key in self._writes and type(self._writes[key]) is not Add)
+            or key in self._fetched
+            or key in self._deleted
+        )
 
     def learn(self, key: bytes, record: Found | None) -> None:
         if key not in self._records and key not in self._fetched:
@@ -84,14 +91,24 @@ class Workspace:
 
     # -- reading and writing
     def read(self, key: bytes) -> Found | None:
+        """Raises IncrementRefused if the key has an increment that its value does not allow."""
         if (write := self._writes.get(key)) is not None:
-            return Found(write.value, 0, 0, 0) if isinstance(write, Put) else None
+            if isinstance(write, Put):
+                return Found(write.value, 0, 0, 0)
+            return self._read_sum(write) if type(write) is Add else None
         if key in self._deleted:
             return None
         if key not in self._read:
             check_read_count(len(self._read) + 1)
             self._read[key] = None
         return self._records.get(key)
+
+    def _read_sum(self, add: Add) -> Found:
+        """The commit validates the stored value, so its Add gives the same sum."""
+        check_read_count(len(self._read) + (add.key not in self._read))
+        self._read[add.key] = None
+        stored = self._records.get(add.key)
+        return Found(_sum(add.key, stored and stored.value, add.delta), 0, 0, 0)
 
     def join(self, conditions: Iterable[Condition]) -> None:
         """If a key is read twice, the first condition decides."""
@@ -107,9 +124,25 @@ class Workspace:
             key, value = operation.key, operation.value
             if isinstance(earlier, Put):  # it keeps what that write would have left
                 operation = replace(earlier, value=value)
-            elif earlier is not None or key in self._deleted or (key in self._read and self.read(key) is None):
+            elif type(earlier) is Delete or key in self._deleted or (key in self._read and not self._records.get(key)):
                 operation = Put(0, key, value)  # the function knows that it creates the key
         self._writes[operation.key] = operation
+
+    def add(self, key: bytes, delta: int) -> None:
+        """Combine an increment with the key's earlier write. Raises IncrementRefused, and then changes nothing."""
+        earlier = self._writes.get(key)
+        if earlier is None:
+            self._check_room()
+        if isinstance(earlier, Put):
+            self._writes[key] = replace(earlier, value=_sum(key, earlier.value, delta))
+        elif type(earlier) is Add:
+            if earlier.delta + delta not in COUNTER_RANGE:
+                raise refusal(key, None)
+            self._writes[key] = Add(0, key, earlier.delta + delta)
+        elif earlier is not None or key in self._deleted:
+            self._writes[key] = Put(0, key, _sum(key, None, delta))
+        else:
+            self._writes[key] = Add(0, key, delta)
 
     def delete_range(self, start: bytes, end: bytes) -> None:
         if end and start == end:
@@ -249,6 +282,12 @@ class ChildCursor:
 def check_read_count(count: int) -> None:
     if count > TXN_READ_KEYS_MAX:
         raise TooLarge(f"a transaction may read at most {TXN_READ_KEYS_MAX} keys; use snapshot() to read more")
+
+
+def _sum(key: bytes, value: bytes | None, delta: int) -> bytes:
+    if (total := incremented(value, delta)) is None:
+        raise refusal(key, value)
+    return total
 
 
 def _between(keys: list[bytes], start: bytes, end: bytes) -> list[bytes]:

@@ -12,7 +12,7 @@ import msgspec
 from kvstore.base.errors import DamagedRecord
 from kvstore.base.limits import KEYSPACE_PREFIX_BYTES, MIB
 from kvstore.base.shards import user_bounds
-from kvstore.operations import Delete, DeleteRange, LeasedPut, Put
+from kvstore.operations import Add, Delete, DeleteRange, LeasedPut, Put
 from kvstore.operations.clipping import contains
 from kvstore.operations.leases import AttachKey, home_key
 from kvstore.operations.traits import Access
@@ -126,7 +126,7 @@ def _written(operations: Iterable[object]) -> list[Written]:
     for one in operations:
         if isinstance(one, AttachKey):
             found[one.attached, one.lease] = None
-        elif isinstance(one, Put | Delete):
+        elif isinstance(one, Put | Add | Delete):
             found[one.key, one.lease if isinstance(one, LeasedPut) else 0] = None
         elif isinstance(one, DeleteRange):
             found[one.start, 0] = None

@@ -268,10 +268,26 @@ def _answer_read(replica: Replica, request: ReadRequest, results: list[Result], 
     else:
         replica.environment.metrics.reads_stale += count
         answer = Results(request.frame_id, replica.stamp_now(), results, state.applied_index, age_ms)
-    if may_wait and state.locks.parts:
+    if state.locks.parts and _may_wait(replica, state, request, results, is_repeatable=may_wait):
         replica.lock_waits.answer(request, answer, state.deletion)
     else:
         request.answer(answer)
+
+
+def _may_wait(
+    replica: Replica, state: ShardState, request: ReadRequest, results: list[Result], *, is_repeatable: bool
+) -> bool:
+    """Add locks overlap, so they end only if the leader holds new ones back. It does so for a read that waits there,
+    and pauses the counters for one that cannot wait. A follower refuses the read, whose retry goes to the leader."""
+    if is_repeatable and replica.is_leader:
+        return True
+    pairs = zip(request.operations, results, strict=False)
+    wanted = [access for one, result in pairs if result is LOCKED for access in traits.footprint(one)]
+    if not state.locks.blocks_by_adding(wanted):
+        return is_repeatable
+    state.pauses.request_unlock(wanted, state.locks, state.stamp)
+    replica.environment.metrics.lock_refusals += results.count(LOCKED)
+    return False
 
 
 def follow_locks(replica: Replica) -> None:

@@ -14,7 +14,7 @@ import logging
 from collections.abc import Collection, Iterable, Sequence
 from dataclasses import dataclass
 
-from kvstore.base.errors import Code, DamagedRecord
+from kvstore.base.errors import Code, DamagedRecord, Locked
 from kvstore.base.health import Severity
 from kvstore.base.limits import (
     COST_BYTES,
@@ -362,7 +362,10 @@ class Replica:
             return None
         refused = None if state.are_simple(frame.version, operations) else self._check_frame(state, frame, operations)
         if refused is not None:
-            environment.metrics.proposals_dropped += count if refused.code == Code.OVERLOADED else 0
+            if refused.reason == Locked.reason:
+                environment.metrics.lock_refusals += count
+            elif refused.code == Code.OVERLOADED:
+                environment.metrics.proposals_dropped += count
             reply(self._known_answer(frame, operations) or refused)
             return None
         keyspace, size, now_ms = state.descriptor.keyspace, len(frame.operations), environment.clock.boot_ms()
@@ -472,7 +475,10 @@ class Replica:
         """Every frame for which `ShardState.are_simple` holds must pass, because it skips these checks."""
         if state.check_keys(frame.version, operations) is not None:
             return self.refuse_route(frame.id, operations)
-        if error := self.lease_clock.refusal(operations):
+        error = self.lease_clock.refusal(operations)
+        if error or (
+            state.pauses.until > state.stamp and (error := state.pauses.refusal(operations, self.stamp_now()))
+        ):
             return Refused(frame.id, 0, error.code, error.message, True, error.retry_after_ms, reason=error.reason)
         if operations and type(first := operations[0]) is Prepare:
             # Evicting an outcome that is dated ahead would raise the session floor above every fresh write.

@@ -237,7 +237,7 @@ class ShardRouter:
             try:
                 answer, answered = answered, None
                 if answer is None:
-                    answer = await self._attempt(number, key, frame, timeout_ms=max(1, int(left * 1_000)))
+                    answer = await self._attempt(number, key, frame, last, timeout_ms=max(1, int(left * 1_000)))
                 if isinstance(answer, Refused):
                     self._map.learn(answer.routes)
                     lacks_memory = answer.reason == UNREAD_REPLIES
@@ -284,7 +284,10 @@ class ShardRouter:
             return any([one.key < start or b"" < end <= one.key for one in operation.operations])
         return not fits(operation, start, end)
 
-    async def _attempt(self, keyspace: int, key: bytes, frame: Mutate | Read, *, timeout_ms: int) -> Results | Refused:
+    async def _attempt(
+        self, keyspace: int, key: bytes, frame: Mutate | Read, last: KVError, *, timeout_ms: int
+    ) -> Results | Refused:
+        """A stale read whose `last` attempt met a lock goes to the leader, since only that can hold new locks back."""
         route = self._map.find(keyspace, key)
         if route is None:
             if keyspace in self.keyspaces.deleted:
@@ -299,7 +302,7 @@ class ShardRouter:
             return await self.reads_since.ask(route, frame)
         stale = type(frame) is Read and frame.max_staleness_ms >= 0  # a Poll always goes to the leader
         usable = self._has_replica(route.id)
-        if usable and (stale or self._multiraft.leads(route.id)):
+        if usable and ((stale and type(last) is not Locked) or self._multiraft.leads(route.id)):
             return await self.ask_here(frame)
         if stale:
             return await self._ask_any_replica(route, frame)

@@ -11,7 +11,6 @@ Invariant: entries are atomic. A storage error rolls the shard back to the previ
 Invariant: all writes are within the shard's range at that index, so replay cannot touch a neighbour's newer data.
 """
 
-import re
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from itertools import repeat
@@ -51,6 +50,7 @@ from kvstore.operations import (
     Txn,
 )
 from kvstore.operations.clipping import fits
+from kvstore.operations.counters import incremented
 from kvstore.operations.etcd import NestedTxn
 from kvstore.operations.snapshots import ChangePin, Lifetime, ReadPin, ReadRevision
 from kvstore.operations.traits import Access
@@ -58,6 +58,7 @@ from kvstore.operations.two_phase import Attempt, Prepare
 from kvstore.server.state import change_limits
 from kvstore.server.state.change_limits import REPLACED_BYTES_MAX
 from kvstore.server.state.change_log import PREVIOUS_BYTES_MAX, ChangeLog, EtcdChangeLog, lease_note, ttl_note
+from kvstore.server.state.counter_pauses import CounterPauses
 from kvstore.server.state.data import ShardData
 from kvstore.server.state.deletion import LOCK_ID, Deletion
 from kvstore.server.state.lease_records import Lease
@@ -80,7 +81,6 @@ FEW_WRITES: Final = 8  # cannot exceed change_limits.REPLACED_BYTES_MAX, since n
 _WRITES: Final = (Put, Delete, Cas)
 _VALUE = attrgetter("value")
 _USER_KEY = itemgetter(slice(KEYSPACE_PREFIX_BYTES, None))
-_INTEGER: Final = re.compile(rb"-?[0-9]{1,19}")
 
 
 class Executor:
@@ -118,6 +118,7 @@ class Executor:
         "limits",
         "locks",
         "log",
+        "pauses",
         "prefix",
         "revision",
         "rules",
@@ -149,6 +150,7 @@ class Executor:
         self.locks: Final = Locks()
         self.locks.absorb(meta.locks)
         self.locks.last_part = meta.last_part
+        self.pauses: Final = CounterPauses()
         self.stamp = 0  # of the current entry
         self.budget = meta.limits.result_bytes_max  # value bytes left for this entry's results
         self.log: ChangeLog | None = None  # None if nothing needs the changes, so that puts need not read
@@ -606,7 +608,11 @@ class Executor:
             assert self.start <= key < self.end
             if self.rules >= RULES_0_4 and self.entry_is_full():
                 break
-            if self.is_locked(key) or not self.timers.cancel(key, serial):
+            if self.is_locked(key):
+                wanted = Access.of_key(key[KEYSPACE_PREFIX_BYTES:], exclusive=True)
+                self.pauses.request_unlock([wanted], self.locks, self.stamp)
+                continue
+            if not self.timers.cancel(key, serial):
                 continue
             old = self.store.get(key)
             assert old is not None, "a timer has outlived its key"
@@ -678,11 +684,10 @@ class Executor:
             return ANSWERS_TOO_LARGE
         key = self.prefix + operation.key
         old = self.store.get(key)
-        value = b"0" if old is None else old.value
-        if _INTEGER.fullmatch(value) and -(1 << 63) <= (total := int(value) + operation.delta) < 1 << 63:
+        if (total := incremented(old and old.value, operation.delta)) is not None:
             self.revision += 1
-            return self.update(key, b"%d" % total, self.revision, old, operation.ttl_ms)
-        self.budget -= len(value)
+            return self.update(key, total, self.revision, old, operation.ttl_ms)
+        self.budget -= len(old.value) if old is not None else 0
         return Mismatch(0, old)
 
     def _delete(self, operation: Delete) -> int:

@@ -16,7 +16,7 @@ import msgspec
 from kvstore.base.errors import DamagedRecord
 from kvstore.base.limits import LONG_KEY_BYTES_MAX, SESSION_BYTES, Limits
 from kvstore.base.shards import ShardDescriptor
-from kvstore.operations import Batch, DeleteRange, Mutation, Put, Restore, Txn, decode_mutations
+from kvstore.operations import Add, Batch, DeleteRange, Mutation, Put, Restore, Txn, decode_mutations
 from kvstore.operations.etcd import CompactTo, NestedTxn, PutAll, Update, steps_of
 from kvstore.operations.snapshots import ChangePin
 from kvstore.operations.standby import Keys, StandbyWrite
@@ -228,7 +228,7 @@ def _check_keys(operation: Mutation) -> None:
         _check_all(operation.keys)
     elif isinstance(operation, Txn):
         for step in (*operation.then, *operation.otherwise):
-            if isinstance(step, Put):
+            if isinstance(step, (Put, Add)):
                 _check_key(step.key)
     elif isinstance(operation, Batch):
         _check_all([inner.key for inner in operation.operations])

@@ -17,6 +17,7 @@ import msgspec
 from kvstore.base.errors import Code
 from kvstore.base.limits import KEYSPACE_PREFIX_BYTES, MIB, TXN_VISITED_BYTES_MAX, TXN_VISITED_KEYS_MAX
 from kvstore.operations import (
+    Add,
     Compare,
     Condition,
     Delete,
@@ -38,6 +39,7 @@ from kvstore.operations import (
     TxnOperation,
 )
 from kvstore.operations.clipping import contains
+from kvstore.operations.counters import COUNTER_RANGE, incremented, largest_put, refusal
 from kvstore.operations.leases import AttachKey, home_key
 from kvstore.operations.two_phase import BranchResults
 from kvstore.server.state.apply import ANSWERS_TOO_LARGE, Executor
@@ -81,8 +83,10 @@ def execute_txn(executor: Executor, txn: Txn) -> TxnDone | Failure:
     """Run a transaction that lies in the shard and meets no lock."""
     evaluation = Evaluation(executor, executor.revision + 1)
     failed = evaluation.first_failed(txn.conditions)
-    if failed is not None and isinstance(failed, Failure):
-        return failed
+    if failed is not None:
+        if isinstance(failed, Failure):
+            return failed
+        executor.pauses.request_for_retry(txn, executor.stamp)
     plan = evaluation.plan(txn.then if failed is None else txn.otherwise)
     if not isinstance(plan.results, list):
         return plan.results
@@ -106,6 +110,12 @@ def apply_intents(executor: Executor, intents: Sequence[Intent], known: Known) -
             old = known.pop(key) if key in known else executor.store.get(key)
             executor.update(key, intent.value, revision, old)
             changed = True
+        elif type(intent) is Add:
+            old = known.pop(key) if key in known else executor.store.get(key)
+            # None only for a record that was lost after its Prepare. It stays lost, because its sum is unknown.
+            if (total := incremented(old and old.value, intent.delta)) is not None:
+                executor.update(key, total, revision, old)
+                changed = True
         elif isinstance(intent, Put):
             ttl_ms = intent.ttl_ms if isinstance(intent, TimedPut) else 0
             executor.write(key, intent.value, revision, ttl_ms, known.pop(key, ABSENT))
@@ -134,6 +144,7 @@ class Evaluation:
     """Evaluates the part of one transaction in [start, end). Its writes appear in results with `revision`."""
 
     __slots__ = (
+        "_attempt",
         "_bounds",
         "_budget",
         "_executor",
@@ -146,7 +157,10 @@ class Evaluation:
         "known",
     )
 
-    def __init__(self, executor: Executor, revision: int, start: bytes = b"", end: bytes = b"") -> None:
+    def __init__(
+        self, executor: Executor, revision: int, start: bytes = b"", end: bytes = b"", attempt: bytes = b""
+    ) -> None:
+        self._attempt = attempt  # its id, in a two-phase commit
         self._executor = executor
         self._revision = revision
         self._budget = executor.budget
@@ -193,7 +207,9 @@ class Evaluation:
             return BranchPlan(RESULTS_TOO_LARGE, [])
         settings = self._executor.settings
         if blind or (settings is not None and settings.etcd):  # otherwise the limit on reads covers the old values
-            writes = [one for one in self._intents if not isinstance(one, AttachKey)]
+            writes = [
+                largest_put(one) if type(one) is Add else one for one in self._intents if not isinstance(one, AttachKey)
+            ]
             if (oversize := self._executor.oversize(writes, self.known)) is not None:
                 return BranchPlan(oversize, [])
         return BranchPlan(results, self._intents, self._result_bytes)
@@ -238,7 +254,24 @@ class Evaluation:
         created, version = (self._revision, 0) if old is None else (old.create_revision, old.version)
         self._written[key] = Found(value, self._revision, created, version + 1)
 
-    def _run(self, operation: Get | Scan | Delete | DeleteRange) -> int | Found | Page | RangeDeleted | None:
+    def _add(self, add: Add) -> int:
+        """Other attempts may change the value until this one is resolved. A repeated Prepare must still succeed, so
+        neither its own earlier increments nor the value's length count against it."""
+        executor, key = self._executor, add.key
+        old = self._written[key] if key in self._written else executor.read(executor.prefix + key, self.known)
+        self._visit(0)
+        value, (down, up) = old and old.value, executor.locks.swing(key, without=self._attempt)
+        total = incremented(value, add.delta)
+        if total is None or int(total) + down not in COUNTER_RANGE or int(total) + up not in COUNTER_RANGE:
+            executor.spend(visit_cost(len(value or b""), 0))
+            error = refusal(key, value)
+            raise Rejected(Failure(int(error.code), error.message, reason=error.reason))
+        executor.pauses.note_increment(key, executor.stamp)
+        self._intents.append(add)
+        self._overwrite(key, total, old)
+        return self._revision
+
+    def _run(self, operation: Get | Scan | Add | Delete | DeleteRange) -> int | Found | Page | RangeDeleted | None:
         match operation:
             case Get():
                 record = self._get(operation.key)
@@ -253,6 +286,8 @@ class Evaluation:
                 if len(keys) > operation.limit:
                     raise Rejected(DELETES_TOO_MUCH)
                 return RangeDeleted(len(keys), self._delete(keys), None)
+            case Add():
+                return self._add(operation)
 
     def _delete(self, keys: list[bytes]) -> int:
         self._written.update(dict.fromkeys(keys))

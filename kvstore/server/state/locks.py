@@ -3,29 +3,33 @@
 They are short-lived and bounded, so they stay in memory and are stored in the shard's metadata. Keys are user keys.
 
 Invariant: every part, and the anchor of every commit record, lies in the shard. An attempt's parts do not overlap.
-Invariant: the locks of different attempts never conflict, and a part holds an exclusive lock on every key it writes.
+Invariant: the locks of different attempts never conflict, and a part holds an exclusive lock on every key it writes,
+           or an add lock if it only increments the key.
+Invariant: a counter stays in range whichever of its prepared increments commit, and in whatever order.
 """
 
 from bisect import bisect_left
 from collections.abc import Iterable, Iterator, Sequence
-from typing import Final
+from operator import attrgetter
+from typing import Final, NamedTuple
 
 import msgspec
 
 from kvstore.base.errors import REASONS, Code
 from kvstore.base.key_ranges import overlap
 from kvstore.base.limits import LONG_KEY_BYTES_MAX
-from kvstore.operations import Delete, Failure, KeptPut, LeasedPut, Put, TimedPut
+from kvstore.operations import Add, Delete, Failure, KeptPut, LeasedPut, Put, TimedPut
 from kvstore.operations.clipping import clipped_accesses, contains
 from kvstore.operations.leases import AttachKey
-from kvstore.operations.traits import Access, footprint
+from kvstore.operations.traits import ADDING, Access, footprint
 from kvstore.operations.two_phase import Attempt, CommitRecord, Prepare
 
 LOCKED: Final = Failure(int(Code.OVERLOADED), REASONS["locked"].meaning, reason="locked")
 """Like every Failure, it is never stored in a session. replica/lock_waits.py retries the operation."""
 _ABOVE_ALL_KEYS: Final = b"\xff" * (LONG_KEY_BYTES_MAX + 2)
+_MODE = attrgetter("exclusive")
 
-Intent = Put | TimedPut | LeasedPut | KeptPut | Delete | AttachKey
+Intent = Put | TimedPut | LeasedPut | KeptPut | Add | Delete | AttachKey
 """A pending write. It concerns one key and cannot fail."""
 
 
@@ -51,6 +55,26 @@ class LastPart(msgspec.Struct, array_like=True, frozen=True, forbid_unknown_fiel
 class LocksMeta(msgspec.Struct, array_like=True, frozen=True, forbid_unknown_fields=True):
     parts: list[Part]
     commits: list[CommitRecord]
+
+
+class Swing(NamedTuple):
+    """How far prepared increments may move a counter, in each direction."""
+
+    down: int = 0  # at most 0
+    up: int = 0
+
+
+def _swings(parts: Iterable[Part]) -> dict[bytes, Swing]:
+    """Of one attempt: the extremes that either branch reaches, after any of its increments."""
+    swings: dict[bytes, Swing] = {}
+    for branch in [branch for part in parts for branch in (part.then, part.otherwise)]:
+        sums: dict[bytes, int] = {}
+        for intent in branch:
+            if type(intent) is Add:
+                total = sums[intent.key] = sums.get(intent.key, 0) + intent.delta
+                down, up = swings.get(intent.key, Swing())
+                swings[intent.key] = Swing(min(down, total), max(up, total))
+    return swings
 
 
 def narrowed(parts: Iterable[Part], start: bytes, end: bytes) -> list[Part]:
@@ -82,14 +106,21 @@ def stored_bytes(record: Part | CommitRecord | None) -> int:
 class AccessSet:
     """Finds conflicts with a fixed set of accesses in logarithmic time."""
 
-    __slots__ = ("_all", "_written")
+    __slots__ = ("_accesses", "_all", "_not_adding", "_written")
 
     def __init__(self, accesses: Sequence[Access]) -> None:
         self._all = _disjoint(accesses)
         self._written = _disjoint([one for one in accesses if one.exclusive])
+        self._accesses = accesses
+        self._not_adding: tuple[list[bytes], list[bytes]] | None = None  # until an add lock is wanted
 
     def conflicts(self, access: Access) -> bool:
-        starts, ends = self._all if access.exclusive else self._written
+        if access.exclusive == ADDING:
+            if self._not_adding is None:
+                self._not_adding = _disjoint([one for one in self._accesses if one.exclusive != ADDING])
+            starts, ends = self._not_adding
+        else:
+            starts, ends = self._all if access.exclusive else self._written
         position = bisect_left(starts, access.end or _ABOVE_ALL_KEYS)
         return position > 0 and ends[position - 1] > access.start
 
@@ -109,7 +140,10 @@ def _disjoint(accesses: Sequence[Access]) -> tuple[list[bytes], list[bytes]]:
 class Locks:
     """`parts` and `commits` are keyed by attempt id. Callers only read them."""
 
-    __slots__ = ("_by_key", "_held", "_undo", "_with_ranges", "commits", "last_part", "parts", "releases", "size")
+    __slots__ = (
+        "_by_key", "_held", "_swings", "_total_swings", "_undo", "_with_ranges", "commits", "last_part", "parts",
+        "releases", "size",
+    )  # fmt: skip
 
     def __init__(self) -> None:
         self.parts: dict[bytes, tuple[Part, ...]] = {}
@@ -120,6 +154,8 @@ class Locks:
         self._held: dict[bytes, AccessSet] = {}
         self._by_key: dict[bytes, set[bytes]] = {}  # the attempts with a lock that starts at a key
         self._with_ranges: set[bytes] = set()  # the attempts with a lock on more than one key
+        self._swings: dict[bytes, dict[bytes, Swing]] = {}  # by key, for each attempt with an add lock
+        self._total_swings: dict[bytes, Swing] = {}  # by key
         self._undo: list[tuple[bytes, tuple[Part, ...], CommitRecord | None, LastPart | None]] = []
 
     @property
@@ -141,6 +177,15 @@ class Locks:
 
     def blocks(self, accesses: Iterable[Access]) -> bool:
         return bool(self.parts) and any(self.holders(accesses))
+
+    def blocks_by_adding(self, accesses: Iterable[Access]) -> bool:
+        """Whether an attempt with an add lock is among the holders."""
+        return bool(self._swings) and any(holder.id in self._swings for holder in self.holders(accesses))
+
+    def swing(self, key: bytes, *, without: bytes) -> Swing:
+        """That of all prepared attempts together, except one."""
+        total, own = self._total_swings.get(key, Swing()), self._swings.get(without, {}).get(key, Swing())
+        return Swing(total.down - own.down, total.up - own.up)
 
     def update(self, attempt: bytes, parts: Iterable[Part], commit: CommitRecord | None) -> None:
         """Replace everything that the shard holds for an attempt, as part of an entry."""
@@ -186,6 +231,8 @@ class Locks:
             self.releases += 1
             del self._held[attempt]
             self._with_ranges.discard(attempt)
+            if attempt in self._swings:
+                self._count_swings(self._swings.pop(attempt), -1)
             for key in {lock.start for part in old for lock in part.locks}:
                 self._by_key[key].remove(attempt)
                 if not self._by_key[key]:
@@ -194,7 +241,16 @@ class Locks:
             self.parts[attempt] = new
             locks = [lock for part in new for lock in part.locks]
             self._held[attempt] = AccessSet(locks)
+            if ADDING in map(_MODE, locks):
+                self._swings[attempt] = _swings(new)
+                self._count_swings(self._swings[attempt], 1)
             for start, end, _ in locks:
                 self._by_key.setdefault(start, set()).add(attempt)
                 if end != start + b"\0":
                     self._with_ranges.add(attempt)
+
+    def _count_swings(self, swings: dict[bytes, Swing], sign: int) -> None:
+        for key, one in swings.items():
+            down, up = self._total_swings.pop(key, Swing())
+            if any(total := Swing(down + sign * one.down, up + sign * one.up)):
+                self._total_swings[key] = total

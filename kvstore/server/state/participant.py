@@ -89,7 +89,7 @@ class Participant:
         if any(holder.id != attempt.id for holder in locks.holders(wanted)):
             return LOCKED
         failed, then, otherwise = None, BranchPlan([], []), BranchPlan([], [])
-        evaluation = Evaluation(self._executor, PENDING, prepare.key, prepare.end)
+        evaluation = Evaluation(self._executor, PENDING, prepare.key, prepare.end, attempt.id)
         if txn is not None:
             verdict = evaluation.first_failed(txn.conditions)
             if isinstance(verdict, Failure):
@@ -99,6 +99,7 @@ class Participant:
                 then = evaluation.plan(txn.then)
             else:
                 wanted = wanted_by(replace(prepare, txn=replace(txn, then=[])))
+                self._executor.pauses.request_for_retry(txn, self._executor.stamp)
         part = Part(attempt, prepare.key, prepare.end, wanted, then.intents, otherwise.intents)
         if refused := self._refusal(part) or evaluation.charge(then.result_bytes + otherwise.result_bytes):
             return refused

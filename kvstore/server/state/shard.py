@@ -106,6 +106,7 @@ class ShardState:
         "leases",
         "locks",
         "merging",
+        "pauses",
         "stamp",
         "timers",
     )
@@ -132,6 +133,7 @@ class ShardState:
         self._taken_in_by: ShardState | None = None
         self._executor = Executor(store, meta)
         self.timers, self.leases, self.locks = self._executor.timers, self._executor.leases, self._executor.locks
+        self.pauses = self._executor.pauses
         self._recorder = Recorder(self._executor, meta.history)
         self._sessions = Sessions(
             meta.limits, meta.floor, answers_over=meta.answers_over, answer_bytes_over=meta.answer_bytes_over

@@ -150,6 +150,7 @@ for key, also in ((b"a/1", {"prefix"}), (b"b", set())):
         (etcd.PutAll(0, [b"a/2", key], [b"", b""]), WRITERS | also),
         (ops.TimedCas(0, key, b"", 0, None, 600_000), WRITERS | also),
         (ops.Txn(0, [], [ops.KeptPut(0, key, b"")]), WRITERS | also),
+        (ops.Txn(0, [], [ops.Add(0, key + b"/counter", 1)]), WRITERS | also),
         (ops.Batch(0, [ops.TimedPut(0, key, b"", 600_000)]), WRITERS | also),
         (ops.Txn(0, [ops.Compare(key, "version", ">", 0)], [ops.Get(0, b"a/1")]), READERS | also),
         (ops.Txn(0, [], [ops.Get(0, b"a/1")], [ops.Delete(0, key)]), WRITERS | also),

@@ -15,6 +15,7 @@ from kvstore.base.errors import (
     CodeInfo,
     Conflict,
     FenceLost,
+    IncrementRefused,
     KVError,
     NotLeader,
     StaleRoute,
@@ -79,7 +80,7 @@ def problem_of(error: KVError) -> ProblemResponse:
     detail = error.detail
     if isinstance(error, RunConflict):  # the code's own hint is about a key's revision
         extra["hint"] = "Look at the run's status and timeline before you repeat the request."
-    elif isinstance(error, Conflict) and not isinstance(error, FenceLost):
+    elif isinstance(error, Conflict) and not isinstance(error, FenceLost | IncrementRefused):
         mismatch = detail if isinstance(detail, Mismatch) else Mismatch(index=0, current=detail)
         extra["index"] = mismatch.index
         extra["current"] = None if mismatch.current is None else found_json(mismatch.current)

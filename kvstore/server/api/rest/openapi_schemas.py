@@ -251,6 +251,7 @@ def _batch_schemas(limits: Limits) -> Json:
         "expected_base64": _BASE64,
         "absent": {"const": True},
     }
+    delta = {"type": "integer", "minimum": -(1 << 63), "maximum": (1 << 63) - 1, "description": "1 if omitted."}
     set_or_delete = {"not": {"required": ["value", "value_base64"]}}
     return {
         "Batch": _object(
@@ -259,11 +260,12 @@ def _batch_schemas(limits: Limits) -> Json:
                     "type": "array",
                     "minItems": 1,
                     "maxItems": limits.batch_operations_max,
-                    "items": {"oneOf": [reference(name) for name in ("PutOp", "DeleteOp", "CasOp", "GetOp")]},
+                    "items": {"oneOf": [reference(name) for name in ("PutOp", "IncrOp", "DeleteOp", "CasOp", "GetOp")]},
                 }
             }
         ),
         "PutOp": operation("put", {**key, **value, **_EXPIRY}, one_key, _one_of("value", "value_base64")),
+        "IncrOp": operation("incr", {**key, "delta": delta}, one_key),
         "DeleteOp": operation("delete", key, one_key),
         "GetOp": operation("get", key, one_key),
         "CasOp": {
@@ -303,7 +305,7 @@ def _txn_schemas(limits: Limits) -> Json:
     value, bounds = _binary("value"), _binary("prefix", "start", "end")
     targets: Json = {**value, **{name: number for name in NUMBERS}, "absent": flag}
     limit = {**number, "minimum": 1, "maximum": limits.scan_keys_max}
-    operations = map(reference, ("TxnPutOp", "DeleteOp", "GetOp", "ScanOp", "DeleteRangeOp"))
+    operations = map(reference, ("TxnPutOp", "IncrOp", "DeleteOp", "GetOp", "ScanOp", "DeleteRangeOp"))
     branch = {**_array(*operations), "maxItems": TXN_OPERATIONS_MAX}
     results = _array(
         {"type": "null"},

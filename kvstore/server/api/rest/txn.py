@@ -9,14 +9,12 @@ from aiohttp import web
 
 from kvstore.base.limits import Limits
 from kvstore.operations import (
-    Batch,
     BatchDone,
-    BatchOperation,
     Mismatch,
     Txn,
     TxnDone,
 )
-from kvstore.operations.batches import fenced, needs_txn, unfenced
+from kvstore.operations.batches import BatchStep, batch_with, fenced, needs_txn, unfenced
 from kvstore.server.api.http.body import BodyReader, decode_document
 from kvstore.server.api.http.encoding import Format, format_of
 from kvstore.server.api.http.large_documents import results_document
@@ -77,7 +75,7 @@ class TxnEndpoint:
         limits = self._limits.raised_to(self._service.max_request_bytes(keyspace))
         steps = decode_batch(body, request.content_type, limits)
         operations = await self._bodies.parse(request, len(body), steps, self._service.slices(keyspace))
-        call, batch = RestCall(self._service, request, keyspace, timeout_ms), Batch(session.seq, operations)
+        call, batch = RestCall(self._service, request, keyspace, timeout_ms), batch_with(session.seq, operations)
         is_plain = fence is None and not needs_txn(operations)
         result = await (call.write(batch, session) if is_plain else call.write_as_txn(batch, session, fence))
         if type(result) is Mismatch:
@@ -99,7 +97,7 @@ def decode_txn(body: bytes, content_type: str, limits: Limits) -> Steps[Txn]:
     return (yield from txn_of(given, limits))
 
 
-def decode_batch(body: bytes, content_type: str, limits: Limits) -> Steps[list[BatchOperation]]:
+def decode_batch(body: bytes, content_type: str, limits: Limits) -> Steps[list[BatchStep]]:
     """Raises only Invalid or TooLarge."""
     most = limits.batch_operations_max
     given = decode_document(body, content_type, "batch", json=JSON_BATCH, packed=PACKED_BATCH, objects_max=most)

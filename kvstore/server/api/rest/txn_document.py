@@ -16,7 +16,8 @@ from kvstore import operations as ops
 from kvstore.base.errors import Invalid, TooLarge
 from kvstore.base.key_ranges import prefix_end
 from kvstore.base.limits import TXN_OPERATIONS_MAX, TXN_READ_KEYS_MAX, Limits
-from kvstore.operations.batches import keeping_ttl
+from kvstore.operations.batches import BatchStep, keeping_ttl
+from kvstore.operations.counters import COUNTER_RANGE
 from kvstore.server.api.http.body import CountedObject
 from kvstore.server.api.http.encoding import found_json, found_msgpack, item_json, item_msgpack
 from kvstore.server.api.rest.arguments import INT64_MAX, ttl_ms_of
@@ -59,7 +60,7 @@ def _document_type(*, packed: bool) -> Any:
     keys = list.__class_getitem__(shape("key", mod_revision=int))
     compare = shape("key", "value", *_BOUNDS, op=str, absent=bool, keys=keys, **dict.fromkeys(NUMBERS, int))
     expiry = {"ttl": float, "lease": int, "keep_ttl": bool}
-    operation = shape("key", "value", *_BOUNDS, op=str, limit=int, reverse=bool, all=bool, **expiry)
+    operation = shape("key", "value", *_BOUNDS, op=str, limit=int, reverse=bool, all=bool, delta=int, **expiry)
     return Document[compare, operation]  # type: ignore[valid-type]
 
 
@@ -72,6 +73,7 @@ def _batch_type(*, packed: bool) -> Any:
         nullable=True,
         op=str,
         revision=int,
+        delta=int,
         absent=bool,
         ttl=float,
         keep_ttl=bool,
@@ -104,7 +106,7 @@ def txn_of(document: Document[Any, Any], limits: Limits) -> Steps[ops.Txn]:
     return txn
 
 
-def batch_of(document: BatchDocument[Any], limits: Limits) -> Steps[list[ops.BatchOperation]]:
+def batch_of(document: BatchDocument[Any], limits: Limits) -> Steps[list[BatchStep]]:
     """Validate a decoded JSON_BATCH or PACKED_BATCH. Raises only Invalid or TooLarge."""
     if not document.operations:
         raise Invalid("the batch is empty")
@@ -213,6 +215,8 @@ def _operation(fields: _Fields) -> ops.TxnOperation:
             if "ttl" in fields:
                 return ops.TimedPut(0, key, value, ttl_ms_of(fields.pop("ttl")))
             return ops.Put(0, key, value)
+        case "incr":
+            return _add(_key(fields), fields)
         case "delete":
             return ops.Delete(0, _key(fields))
         case "get":
@@ -225,13 +229,13 @@ def _operation(fields: _Fields) -> ops.TxnOperation:
             check_named_range(fields, everything=fields.pop("all", False))
             return ops.DeleteRange(0, *_range(fields))
         case other:
-            raise Invalid(f"unknown op {other[:16]!r}: expected put, delete, get, scan or delete_range")
+            raise Invalid(f"unknown op {other[:16]!r}: expected put, incr, delete, get, scan or delete_range")
 
 
-def _batch_operation(limits: Limits, fields: _Fields) -> ops.BatchOperation:
+def _batch_operation(limits: Limits, fields: _Fields) -> BatchStep:
     op = _take(fields, "op")
-    if op not in ("put", "delete", "cas", "get"):
-        raise Invalid(f"unknown op {op[:16]!r}: expected put, delete, cas or get")
+    if op not in ("put", "incr", "delete", "cas", "get"):
+        raise Invalid(f"unknown op {op[:16]!r}: expected put, incr, delete, cas or get")
     key = _key(fields)
     for name in ("value", "expected"):
         if name in fields:
@@ -245,7 +249,15 @@ def _batch_operation(limits: Limits, fields: _Fields) -> ops.BatchOperation:
         raise Invalid(f"{op!r} takes no condition; use cas")
     if op == "put":
         return _with_expiry(ops.Put(0, key, _take(fields, "value")), ttl_ms, fields)
+    if op == "incr":
+        return _add(key, fields)
     return ops.Delete(0, key) if op == "delete" else ops.Get(0, key)
+
+
+def _add(key: bytes, fields: _Fields) -> ops.Add:
+    if (delta := fields.pop("delta", 1)) not in COUNTER_RANGE:
+        raise Invalid(f"delta must be {COUNTER_RANGE[0]} to {COUNTER_RANGE[-1]}")
+    return ops.Add(0, key, delta)
 
 
 def _with_expiry(write: ops.Put | ops.Cas, ttl_ms: int, fields: _Fields) -> ops.Put | ops.Cas:
