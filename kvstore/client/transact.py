@@ -7,7 +7,7 @@ Invariant: neither a result nor an exception that the function computed from sta
 import asyncio
 import random
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 
 from kvstore.base.errors import Conflict, Invalid, KVError, Locked, Overloaded, Unavailable
 from kvstore.client.answers import unexpected
@@ -18,7 +18,8 @@ from kvstore.client.features.conditional import send
 from kvstore.client.features.shared_turn import SharedTurn
 from kvstore.client.features.workspace import Workspace
 from kvstore.client.fence import Fence, checked_fence
-from kvstore.operations import Compare, Found, Page, Scan, Txn
+from kvstore.client.retry import lock_wait_seconds
+from kvstore.operations import Add, Compare, Found, Page, Scan, Txn, TxnDone
 from kvstore.operations.batches import fenced
 from kvstore.operations.turns import Turn
 from kvstore.wire.stream import LINEARIZABLE
@@ -26,6 +27,7 @@ from kvstore.wire.stream import LINEARIZABLE
 ATTEMPT_SECONDS_MIN = 0.001
 PAUSE_SECONDS_MAX = 2.0
 PAUSE_GROWTH = 4.0
+LONG_PAUSE_SECONDS = 0.5  # a shard holds the increments of a counter back for at most twice as long
 WAIT_SECONDS_MAX = 3_600.0
 CONNECT_POLL_SECONDS = 0.01  # for another client, which may run on another event loop
 PATIENCE = 0.85  # the share of the time left that a call waits for its turn
@@ -179,7 +181,13 @@ class TransactCall:
             return True
         txn.age, txn.results = self._age, self._wait_applied
         try:
-            done = await send(self.submitter, txn, self._time_left(), began=self._began)
+            try:
+                done = await send(self.submitter, txn, self._time_left(), began=self._began)
+            except Locked as error:
+                if Add not in map(type, txn.then):
+                    raise
+                self._obstacle = error.message
+                done = await self._resend(txn)
         except Locked as error:  # definite: after a lost attempt, the dispatcher raises Timeout instead
             self._obstacle = error.message
             return False
@@ -198,13 +206,29 @@ class TransactCall:
         self._obstacle = f"other writers changed what it read, most recently {place}"
         return False
 
+    async def _resend(self, txn: Txn) -> TxnDone:
+        """Increments are turned away while a counter is being read, which invalidates nothing. So the same commit is
+        tried again, and soon: after growing pauses, it would lose to every new one. Raises Locked near the deadline."""
+        submitter, attempts = self.submitter, 1
+        while submitter.loop.time() < self._began + PATIENCE * self._timeout:
+            await asyncio.sleep(lock_wait_seconds(attempts, submitter.runtime.rng))
+            with suppress(Locked):
+                return await send(submitter, txn, self._time_left(), began=self._began)
+            attempts += 1
+        raise Locked
+
     async def _pause(self, keys: set[bytes]) -> None:
         self._conflicts += 1
+        if not self._age:  # as after a commit within one shard, which needs it to pause a busy counter for the retry
+            now = self.submitter.runtime.store_time()
+            self._age = max(1, int((now - (self.submitter.loop.time() - self._began)) * 1_000))
         attempt = self.submitter.loop.time() - self._attempt_began
         await self._shared.take(keys)
         elapsed = self.submitter.loop.time() - self._began
         rng = self.submitter.runtime.rng
         pause = 0.0 if self._shared.held else pause_seconds(self._conflicts, attempt, elapsed, self._timeout, rng)
+        if pause > LONG_PAUSE_SECONDS and self._conflicts % 2:
+            pause = 0.0  # if a busy counter was the cause, it now stands still, but not until after the pause
         # A commit that is in flight at the deadline has an unknown outcome, so stop while failure is certain.
         if elapsed + pause + min(2 * attempt, self._timeout / 5) >= self._timeout:
             raise self._timed_out()

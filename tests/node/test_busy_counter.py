@@ -5,6 +5,7 @@ Its add locks always overlap, so each of the other requests here would starve un
 
 import asyncio
 import random
+from collections import Counter
 from contextlib import asynccontextmanager
 
 import pytest
@@ -112,6 +113,11 @@ async def test_reads_get_through(nodes, monkeypatch):
             before = stream.commits
             assert before <= int(await read()) <= stream.commits + CALLERS
             await stream.resumes()
+        leader = nodes.leader(max(nodes.cluster.shards()))
+        for name in nodes.but(leader):  # a follower would wait in vain
+            waits = nodes[name].multiraft.environment.metrics.lock_waits
+            await at_a_replica(name)
+            assert nodes[name].multiraft.environment.metrics.lock_waits == waits
 
 
 @simulated_nodes()
@@ -134,6 +140,21 @@ async def test_writes_get_through(nodes, monkeypatch):
 
 
 @simulated_nodes()
+async def test_a_patient_reader_does_not_sleep_through_the_pause_that_it_caused(nodes, monkeypatch):
+    attempts = 0
+
+    async def read(txn):
+        nonlocal attempts
+        attempts += 1
+        await txn.get("z")
+        await asyncio.sleep(0.5)  # so that it pauses for over a second after a conflict
+
+    async with busy_counter(nodes, monkeypatch) as (_, kv):
+        await kv.transact(read, timeout=600)
+    assert 1 < attempts <= 4
+
+
+@simulated_nodes()
 async def test_the_counter_still_expires_and_ends_with_its_lease(nodes, monkeypatch):
     async def deletion(watch):
         async with asyncio.timeout(10):
@@ -148,3 +169,34 @@ async def test_the_counter_still_expires_and_ends_with_its_lease(nodes, monkeypa
         await stream.resumes()
         await kv.revoke_lease(lease)
         await deletion(watch)
+
+
+@pytest.mark.parametrize("counter", ["b", "z"], ids=["one shard", "two shards"])
+@simulated_nodes()
+async def test_updates_and_increments_of_one_counter_both_progress(nodes, counter):
+    """Only an update's function runs again. Puts that share a frame with paused increments succeed."""
+    done = Counter()
+
+    def increment(txn):
+        done["calls"] += 1
+        txn.incr("a")
+        txn.incr(counter)
+
+    async def update(txn):
+        txn.put(counter, str(int(await txn.get(counter) or 0) + 1))
+
+    async def repeat(name, call):
+        while min(done["updates"], done["increments"]) < 20:
+            await call()
+            done[name] += 1
+
+    await nodes.on(nodes.leader(), lambda node: node.admin.split(DEFAULT_SHARD, b"m"))
+    await asyncio.sleep(2)
+    async with nodes.cluster.client(random.Random(2), timeout=5) as kv:
+        await asyncio.gather(
+            *[repeat("increments", lambda: kv.transact(increment)) for _ in range(CALLERS)],
+            repeat("puts", lambda: kv.put("c", "")),
+            repeat("updates", lambda: kv.transact(update)),
+        )
+        assert int(await kv.get(counter)) == done["increments"] + done["updates"]
+        assert done["calls"] == done["increments"]

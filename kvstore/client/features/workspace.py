@@ -108,7 +108,7 @@ class Workspace:
         check_read_count(len(self._read) + (add.key not in self._read))
         self._read[add.key] = None
         stored = self._records.get(add.key)
-        return Found(_sum(add.key, stored and stored.value, add.delta), 0, 0, 0)
+        return Found(_sum(add.key, stored.value if stored else None, add.delta), 0, 0, 0)
 
     def join(self, conditions: Iterable[Condition]) -> None:
         """If a key is read twice, the first condition decides."""

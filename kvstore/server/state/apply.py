@@ -24,6 +24,7 @@ from kvstore.base.limits import KEY_BYTES_MAX, KEYSPACE_PREFIX_BYTES, LONG_KEY_B
 from kvstore.base.shards import ShardDescriptor, keyspace_prefix, user_bounds
 from kvstore.base.site import is_passive
 from kvstore.operations import (
+    Add,
     Batch,
     BatchDone,
     Cas,
@@ -359,7 +360,7 @@ class Executor:
     def full_keys(self, user_keys: Iterable[bytes]) -> list[bytes]:
         return list(map(self.prefix.__add__, user_keys))
 
-    def are_simple(self, operations: Sequence[Mutation | ReadOperation | Condition]) -> bool:
+    def are_simple(self, operations: Sequence[Mutation | ReadOperation | Add | Condition]) -> bool:
         """Whether each operation has one short key in the shard and no lifetime, or is a Txn of such steps in an
         activated shard. This implies `covers_all`, and that no feature gate or lease limit applies."""
         start, end = self.user_bounds
@@ -684,7 +685,7 @@ class Executor:
             return ANSWERS_TOO_LARGE
         key = self.prefix + operation.key
         old = self.store.get(key)
-        if (total := incremented(old and old.value, operation.delta)) is not None:
+        if (total := incremented(old.value if old else None, operation.delta)) is not None:
             self.revision += 1
             return self.update(key, total, self.revision, old, operation.ttl_ms)
         self.budget -= len(old.value) if old is not None else 0

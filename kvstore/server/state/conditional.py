@@ -113,7 +113,7 @@ def apply_intents(executor: Executor, intents: Sequence[Intent], known: Known) -
         elif type(intent) is Add:
             old = known.pop(key) if key in known else executor.store.get(key)
             # None only for a record that was lost after its Prepare. It stays lost, because its sum is unknown.
-            if (total := incremented(old and old.value, intent.delta)) is not None:
+            if (total := incremented(old.value if old else None, intent.delta)) is not None:
                 executor.update(key, total, revision, old)
                 changed = True
         elif isinstance(intent, Put):
@@ -207,9 +207,9 @@ class Evaluation:
             return BranchPlan(RESULTS_TOO_LARGE, [])
         settings = self._executor.settings
         if blind or (settings is not None and settings.etcd):  # otherwise the limit on reads covers the old values
-            writes = [
-                largest_put(one) if type(one) is Add else one for one in self._intents if not isinstance(one, AttachKey)
-            ]
+            writes = [one for one in self._intents if not isinstance(one, (AttachKey, Add))]
+            if not blind:
+                writes += [largest_put(one) for one in self._intents if type(one) is Add]
             if (oversize := self._executor.oversize(writes, self.known)) is not None:
                 return BranchPlan(oversize, [])
         return BranchPlan(results, self._intents, self._result_bytes)
@@ -260,7 +260,7 @@ class Evaluation:
         executor, key = self._executor, add.key
         old = self._written[key] if key in self._written else executor.read(executor.prefix + key, self.known)
         self._visit(0)
-        value, (down, up) = old and old.value, executor.locks.swing(key, without=self._attempt)
+        value, (down, up) = old.value if old else None, executor.locks.swing(key, without=self._attempt)
         total = incremented(value, add.delta)
         if total is None or int(total) + down not in COUNTER_RANGE or int(total) + up not in COUNTER_RANGE:
             executor.spend(visit_cost(len(value or b""), 0))
