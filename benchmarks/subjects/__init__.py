@@ -14,6 +14,7 @@ from benchmarks.subjects import (
     bystanders,
     changes,
     commands,
+    counters,
     deletes,
     elections,
     etcd_api,
@@ -70,6 +71,7 @@ SUBJECTS = {
     "security": Subject(throughput.security, 60, "TLS and authentication"),
     "watches": Subject(watches.measure, 45, "latency, fan-out, memory and mass expiry", uses_etcd=True),
     "transactions": Subject(transactions.measure, 70, "commits, locks and leases", uses_etcd=True),
+    "counters": Subject(counters.measure, 45, "transactions that increment one counter, beside separate ones"),
     # uvloop cannot start PostgreSQL as another user.
     "workflows": Subject(workflows.measure, 110, "beside Temporal and DBOS", new_loop=asyncio.new_event_loop),
     "workers": Subject(workers.measure, 240, "queued runs beside release 0.4.0, and what strict costs"),
