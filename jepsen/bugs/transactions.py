@@ -47,6 +47,19 @@ BUGS = (
         world=Store("phantom", (), _OVERLAPPING),
     ),
     Bug(
+        name="increment-of-a-prepared-sum",
+        says="An increment writes the sum that it computed at Prepare, although others share its lock.",
+        seen="classic (lost update)",
+        patches=(
+            Edit(
+                "kvstore.server.state.conditional:Evaluation._add",
+                "self._intents.append(add)",
+                "self._intents.append(KeptPut(0, key, total))",
+            ),
+        ),
+        world=Store("txn-bank", (), {**_OVERLAPPING, "rate": 120.0}),
+    ),
+    Bug(
         name="lock-dropped-by-a-split",
         says="A split's right-hand shard does not inherit the locks and pending writes in its range.",
         seen="classic",

@@ -1,7 +1,7 @@
 """Transfers between accounts in different shards, beside plain writes, snapshots, scans, past reads and a watch.
 
-    transfer  [source, target, amount]
-    deposit   [account]                  a plain increment by DEPOSIT
+    transfer  [source, target, amount]   with "incr", it does not read the target
+    deposit   [account, ...]             increments each by DEPOSIT: one account by a plain incr, or two in a commit
     read      [account, ...]             returns [balance, version] of each
     past      milliseconds ago           returns the same of all accounts, or of none if they did not exist yet
 
@@ -21,7 +21,7 @@ from jepsen.workloads.observer import Observer, check_events
 from jepsen.workloads.recorder import Answer, Op
 from kvstore.base.errors import Compacted, Conflict, Invalid
 from kvstore.client import Client, Transaction
-from kvstore.operations import Put
+from kvstore.operations import Add, Put
 
 BALANCE = 100
 PAST_MS_MAX = 1_000
@@ -43,13 +43,14 @@ class TxnBank(CrossShard):
         rng = self.rng
         accounts = rng.sample(range(SLOTS), SLOTS)
         choices = (
-            Op("transfer", rng.choice(("transact", "batch")), [*accounts[:2], rng.randint(1, 40)]),
+            Op("transfer", rng.choice(("transact", "batch", "incr")), [*accounts[:2], rng.randint(1, 40)]),
             Op("read", rng.choice(ATOMIC_READS), accounts),
             Op("read", "plain", accounts[:3]),
             Op("deposit", "plain", accounts[:1]),
+            Op("deposit", rng.choice(("transact", "batch")), accounts[:2]),
             Op("past", None, rng.choice((0, rng.randrange(PAST_MS_MAX)))),
         )
-        return rng.choices(choices, (40, 25, 10, 15, 10))[0]
+        return rng.choices(choices, (40, 25, 10, 8, 15, 10))[0]
 
     def final(self) -> Sequence[Op]:
         return [*(Op("read", method, list(range(SLOTS))) for method in ATOMIC_READS), Op("drain")]
@@ -57,15 +58,17 @@ class TxnBank(CrossShard):
     async def apply(self, client: Client, op: Op) -> Answer:
         if op.f == "drain":
             return await self._observer.drain(client)
-        if op.f == "deposit":
-            return await client.incr(self.slot(op.value[0]), DEPOSIT)
         if op.f == "past":
             return await self._read_past(client, op.value)
         if op.f == "read":
             records = await self.read(client, op.key, [self.slot(account) for account in op.value])
             return [[0, 0] if found is None else [int(found.value), found.version] for found in records]
+        keys = [self.slot(account) for account in op.value[:2]]
         try:
-            await self._transfer(client, op.key, [self.slot(account) for account in op.value[:2]], op.value[2])
+            if op.f == "deposit":
+                await _deposit(client, op.key, keys)
+            else:
+                await self._transfer(client, op.key, keys, op.value[2])
         except Conflict as error:
             raise NotDone(error.message) from None
         return op.value
@@ -83,8 +86,14 @@ class TxnBank(CrossShard):
             for key, change in zip(keys, (-amount, amount), strict=True):
                 txn.put(key, _add(await txn.get(key), change))
 
-        if method == "transact":
-            await client.transact(transfer)
+        async def transfer_by_increments(txn: Transaction) -> None:
+            txn.incr(keys[0], -amount)
+            txn.incr(keys[1], amount)
+            if (int(await txn.get(keys[0]) or 0) + amount) % DEPOSIT < amount:  # the read sees the increment
+                raise NotDone("not enough money")
+
+        if method != "batch":
+            await client.transact(transfer if method == "transact" else transfer_by_increments)
             return
         batch = client.batch()
         for key, change, found in zip(keys, (-amount, amount), await self.read(client, "plain", keys), strict=True):
@@ -99,6 +108,19 @@ class TxnBank(CrossShard):
         return self.judgement_of(
             history, [*_check_totals(history), *_check_accounts(history), *check_events(history)], numbers
         )
+
+
+async def _deposit(client: Client, method: str, keys: list[str]) -> None:
+    def deposit(txn: Transaction) -> None:
+        for key in keys:
+            txn.incr(key, DEPOSIT)
+
+    if method == "plain":
+        await client.incr(keys[0], DEPOSIT)
+    elif method == "batch":
+        await client.batch([Add(0, key.encode(), DEPOSIT) for key in keys])
+    else:
+        await client.transact(deposit)
 
 
 def _add(value: bytes | None, change: int) -> str:

@@ -85,6 +85,8 @@ def balances(*rows: tuple[int, int], method: str = "snapshot") -> Events:
         (transfer("fail") + balances((95, 2), (105, 2)), "at most 0"),
         (during(transfer(), call("deposit", value=[0])) + balances((DEPOSIT + 95, 3), (105, 2)), None),
         (during(transfer(), call("deposit", value=[0])) + balances((95, 3), (105, 2)), "0 deposits"),
+        (call("deposit", value=[0, 1]) + balances((DEPOSIT + 100, 2), (DEPOSIT + 100, 2)), None),
+        (call("deposit", value=[0, 1]) + balances((DEPOSIT + 100, 2), (100, 2)), "deposits in account 1"),
     ],
 )
 def test_bank(events: Events, complaint: str | None) -> None:
