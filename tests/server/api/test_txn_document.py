@@ -76,8 +76,9 @@ def test_fuzzed_input_is_refused_or_valid():
         at = rng.randrange(len(data))
         return data[:at] + rng.randbytes(rng.randrange(3)) + data[at + 1 :]
 
-    for _ in range(2_000):
+    for _ in range(3_000):
         document = copy.deepcopy(DOCUMENT)
+        document["then"].append({"op": "incr", "key": "n", "delta": -2})
         entry = rng.choice(document[rng.choice(list(document))])
         entry[rng.choice([*entry, "end", "lease", "absent"])] = rng.choice(values)
         data = json.dumps(document).encode()
