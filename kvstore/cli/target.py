@@ -175,8 +175,13 @@ def target_of(context: click.Context) -> Target:
     return context.ensure_object(Target)
 
 
-def target_options[FC: Callable[..., Any] | click.Command](function: FC, *, outermost: bool = False) -> FC:
-    """Add the shared options. Only the outermost command reads the environment; subcommands override it."""
+def target_options[FC: Callable[..., Any] | click.Command](
+    function: FC, *, outermost: bool = False, keyspace: Callable[[FC], FC] | None = None
+) -> FC:
+    """Add the shared options. Only the outermost command reads the environment; subcommands override it.
+
+    `keyspace` replaces that option.
+    """
     decorators = (
         click.option(
             "--endpoints",
@@ -189,7 +194,8 @@ def target_options[FC: Callable[..., Any] | click.Command](function: FC, *, oute
             help="Addresses of one or more nodes; the rest are discovered. "
             "Beyond loopback, a token turns TLS on unless they say http://.",
         ),
-        click.option(
+        keyspace
+        or click.option(
             "--keyspace",
             metavar="NAME",
             envvar="KVCTL_KEYSPACE" if outermost else None,

@@ -37,7 +37,7 @@ _STORED = _table(
     (_RUN + rb"input\Z", None),  # a new run
     (_RUN + rb"inbox/signal/", "signals"),
     (_RUN + rb"owner\Z", "runs"),
-    (rb"workflows/(?:\d\d/|cron/|limits/|steps/|workers/|paused-indexed\Z)", "coordination"),
+    (rb"workflows/(?:\d\d/|cron/|limits/|served/|steps/|workers/|paused-indexed\Z)", "coordination"),
     (_PARTITION + rb"(?:due|claim|dead)/", "messages"),  # a new message also has a body
     (rb".*/\{(?:lock\}/|election\}/|queue\}/partitions\Z)", "coordination"),
 )

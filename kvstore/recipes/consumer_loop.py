@@ -7,7 +7,8 @@ from typing import Any
 
 from prometheus_client import CollectorRegistry
 
-from kvstore.client import Client, Invalid, SyncClient
+from kvstore.client import Client, SyncClient
+from kvstore.client.keyspaces import checked_selection
 from kvstore.queues.settings import checked_count, checked_seconds
 from kvstore.recipes.bridge import Resource
 from kvstore.recipes.consumer_metrics import ConsumerMetrics
@@ -38,7 +39,7 @@ class ConsumerLoop[C: Client | SyncClient](Resource[C]):
             raise TypeError(f"registry must be a CollectorRegistry of prometheus_client, not {registry!r:.60}")
         self._queue = queue
         self._source = source
-        self._keyspaces = None if keyspaces is None else _checked_keyspaces(keyspaces)
+        self._keyspaces = None if keyspaces is None else checked_selection(keyspaces)
         self._work = Work(
             handler=_checked_handler(handler),
             threads=None if _is_async(handler) else HandlerThreads(),
@@ -74,18 +75,6 @@ class ConsumerLoop[C: Client | SyncClient](Resource[C]):
                 self._is_open = False
                 if self._work.threads is not None:
                     self._work.threads.close()
-
-
-def _checked_keyspaces(keyspaces: str | Sequence[str]) -> list[str]:
-    wanted = [keyspaces] if isinstance(keyspaces, str) else list(keyspaces)
-    if not wanted:
-        raise Invalid("keyspaces is empty: give a name or a pattern, or omit it for the client's own keyspace")
-    for one in wanted:
-        if not isinstance(one, str):
-            raise TypeError(f"a keyspace's name or pattern must be a str, not {type(one).__name__}")
-        if "*" in one[:-1] or not one:
-            raise Invalid(f"{one[:80]!r} is neither a keyspace's name nor a prefix followed by *")
-    return wanted
 
 
 def _is_async(handler: Any) -> bool:

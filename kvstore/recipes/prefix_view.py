@@ -4,7 +4,8 @@ import os
 from functools import partial
 
 from kvstore.client import Client, SyncClient
-from kvstore.recipes.arguments import checked_count, encoded
+from kvstore.queues.settings import checked_count
+from kvstore.recipes.arguments import encoded
 from kvstore.recipes.local_copy import keep
 from kvstore.recipes.prefix_copy import PrefixCopy
 from kvstore.recipes.view import View

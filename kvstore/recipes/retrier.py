@@ -13,6 +13,10 @@ RETRY_SECONDS_MAX = 3.0
 REPORT_SECONDS = 30.0
 
 
+def retry_seconds(kv: Client, failures: int) -> float:
+    return doubling(failures, RETRY_SECONDS_MIN, RETRY_SECONDS_MAX) * kv.random.randrange(50, 100) / 100
+
+
 class Retrier:
     """An outage fails many tasks at once, so reports are rate limited. Errors in `final` are raised instead."""
 
@@ -37,6 +41,6 @@ class Retrier:
 
         def pause(error: Exception, failures: int) -> float:
             self.report(action, error)
-            return doubling(failures, RETRY_SECONDS_MIN, RETRY_SECONDS_MAX) * self._kv.random.randrange(50, 100) / 100
+            return retry_seconds(self._kv, failures)
 
         return await retry(work, Exception, when=lambda error: not isinstance(error, self._final), pause=pause)

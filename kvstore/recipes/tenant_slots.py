@@ -14,6 +14,7 @@ from functools import partial
 from typing import NamedTuple
 
 from kvstore.client import Client
+from kvstore.client.keyspaces import unmatched
 from kvstore.recipes.consumer_metrics import ConsumerMetrics
 from kvstore.recipes.retrier import Retrier
 from kvstore.recipes.slots import Slots, Source, Work, log
@@ -43,7 +44,9 @@ class TenantSlots:
     async def open(self, wanted: Sequence[str]) -> None:
         """Raises only if it cannot learn which keyspaces exist. A keyspace that fails is retried in the background."""
         changes = self._kv.follow_keyspaces(wanted)
-        self._serve(await anext(changes))
+        self._serve(numbers := await anext(changes))
+        if missing := unmatched(wanted, numbers):
+            log.warning("%s; the consumer waits for that to change", missing)
         self._following = spawn(self._follow(changes))
 
     async def close(self) -> None:

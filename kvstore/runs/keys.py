@@ -26,6 +26,7 @@ workflows/PP/paused/NAME/ID         empty; the run is paused
 workflows/PP/started/TIME/ID        the workflow's name, for listing
 workflows/PP/tag/DIGEST/TIME/ID     the same, for the runs with one tag
 workflows/paused-indexed            empty; see census.py
+workflows/served/NAME               a digest; see served.py
 workflows/steps/NAME/line/RANK/ID   Place, while the run waits for the step's limits
 workflows/steps/NAME/slot/ATTEMPT   empty, attached to the lease of the worker that runs the attempt
 workflows/steps/NAME/starts         GateState: the step's recent attempts
@@ -46,9 +47,11 @@ from kvstore.runs.limits import ID_BYTES_MAX, NAME_BYTES_MAX, POSITION_BYTES_MAX
 
 ROOT = b"workflows/"
 WORKERS = ROOT + b"workers/"
+SERVED = ROOT + b"served/"
 STEPS = ROOT + b"steps/"
 PAUSED_INDEXED = ROOT + b"paused-indexed"
 PARTITIONS = 16
+PARTITIONED = ROOT + b"00/", ROOT + b"%02d" % PARTITIONS  # the bounds of all partitions
 
 _RESERVED = re.compile(rb"[\x00-\x1f\x7f%/{}]")
 _TIMED = re.compile(
@@ -118,6 +121,16 @@ def fire_prefix(partition: int, workflow: str | None = None) -> bytes:
 
 def reminder_prefix(partition: int) -> bytes:
     return b"%s%02d/gate/" % (ROOT, partition)
+
+
+def queues_range(partition: int) -> tuple[bytes, bytes]:
+    """The bounds of the partition's queues: `due`, `expiry`, `fire`, `first`, `future` and `gate`."""
+    return b"%s%02d/due/" % (ROOT, partition), held_prefix(partition)
+
+
+def queue_of(timed_key: bytes) -> bytes:
+    """The prefix of the key's queue."""
+    return timed_key.rsplit(b"/", 2)[0] + b"/"
 
 
 def held_prefix(partition: int, worker: str | None = None) -> bytes:

@@ -1,7 +1,7 @@
 """Durable workflows: functions that survive crashes, because their progress is journalled in the store.
 
 Read first: definitions, primitives and client (the API), then engine/ (one run), and worker and dispatching/ (many).
-values/ encodes and copies data, and supervision/ protects the worker from user code.
+tenants/ serves keyspaces, values/ encodes and copies data, and supervision/ protects the worker from user code.
 See docs/workflows.md for usage, and kvstore.runs for the stored format.
 
 Invariant: a journalled step never runs again. An interrupted one may, with the same idempotency key.

@@ -7,21 +7,23 @@ Invariant: one run's journal is in memory at a time.
 import functools
 from collections import Counter
 from collections.abc import AsyncIterator, Awaitable, Callable, Collection
-from contextlib import closing
+from contextlib import aclosing, closing
 from dataclasses import dataclass, field
 from typing import Any, Literal, NamedTuple, cast
 
-from kvstore.client import Client, Item
+from kvstore.client import Client, Item, KVError, NotFound
+from kvstore.client.keyspaces import unmatched
 from kvstore.runs import gates, queries, store, transitions
 from kvstore.runs.keys import RunKeys
 from kvstore.runs.records import FINISHED, Entry, Failure, Run, decode, try_decode, with_error
 from kvstore.runs.rules import RULES
 from kvstore.runs.schedules import RECORDS, ScheduleKeys, StoredSchedule
+from kvstore.runs.served import by_worker
 from kvstore.runs.views import RunInfo
 from kvstore.workflows import sealed_errors
 from kvstore.workflows.definitions import Catalog, Workflow, served
-from kvstore.workflows.dispatching.membership import Settings
 from kvstore.workflows.dispatching.schedules import scheduled_run
+from kvstore.workflows.dispatching.settings import Settings
 from kvstore.workflows.engine.journal import Journal
 from kvstore.workflows.engine.rehearsal import Rehearsal
 from kvstore.workflows.engine.replay import ABANDON, Replay
@@ -49,6 +51,7 @@ class RunProblem:
     name: str
     kind: Kind  # the run would pause, fail, reject an unread signal or swap results, or its code is missing
     reason: str
+    keyspace: str = field(default="default", compare=False)
 
 
 @dataclass(slots=True)
@@ -59,10 +62,12 @@ class CheckReport:
     unserved: Counter[str] = field(default_factory=Counter)  # the unchecked runs of other workflows, by name
     breaches: list[RunProblem] = field(default_factory=list)  # of runs that go on because they are not strict
     need_codec: list[str] = field(default_factory=list)  # the workflows that take or return a secret, without a codec
+    keyspaces: list[str] = field(default_factory=list)  # those that were checked
+    unread: dict[str, str] = field(default_factory=dict)  # the others of a worker of several, with the error
 
     @property
     def ok(self) -> bool:
-        return not self.problem_count
+        return not self.problem_count and not self.unread
 
 
 class _Listing(Checks):
@@ -88,21 +93,42 @@ class _Listing(Checks):
         return {(one.name, known): one for one in self.entries.values() if (known := self.payloads.checksum_in(one))}
 
 
-async def check_runs(kv: Client, settings: Settings, on_problem: Callable[[RunProblem], object] | None) -> CheckReport:
+async def check_runs(
+    kv: Client, settings: Settings, keyspaces: list[str] | None, on_problem: Callable[[RunProblem], object] | None
+) -> CheckReport:
+    report, stuck = CheckReport(), Counter[Workflow[..., Any]]()
     with closing(Supervisor(1, settings.lease_ttl, WorkerMetrics())) as supervisor:
         supervisor.start()
-        report = await _report(kv, _Checker(kv, settings, supervisor), settings.catalog, on_problem)
+        for one in [kv] if keyspaces is None else map(kv.in_keyspace, await _selected(kv, keyspaces)):
+            try:
+                await _report(report, one, _Checker(one, settings, supervisor, stuck), settings.catalog, on_problem)
+            except KVError as error:
+                if keyspaces is None:
+                    raise
+                report.unread[one.keyspace] = str(error)
     if settings.payloads.codec is None:
         workflows = (one for versions in settings.catalog.values() for one in versions.values())
         report.need_codec = sorted({one.name for one in workflows if one.signature.mentions_secret})
     return report
 
 
+async def _selected(kv: Client, keyspaces: list[str]) -> list[str]:
+    """A token without the grants sees no keyspace, and must not pass the check."""
+    async with aclosing(kv.follow_keyspaces(keyspaces)) as changes:
+        found = await anext(changes)
+    if missing := unmatched(keyspaces, found):
+        raise NotFound(missing)
+    return list(found)
+
+
 async def _report(
-    kv: Client, checker: _Checker, catalog: Catalog, on_problem: Callable[[RunProblem], object] | None
-) -> CheckReport:
-    report = CheckReport()
-    replaced = _replaced(catalog, [set(worker.workflows) for worker in (await queries.workers(kv)).values()])
+    report: CheckReport,
+    kv: Client,
+    checker: _Checker,
+    catalog: Catalog,
+    on_problem: Callable[[RunProblem], object] | None,
+) -> None:
+    replaced = _replaced(catalog, await by_worker(kv))
     async for run in checker.subjects():
         finding: Finding | None
         if run.name in catalog:
@@ -116,7 +142,7 @@ async def _report(
         report.checked += 1
         if finding is None:
             continue
-        problem = RunProblem(run.id, run.name, finding[0], finding[1][:REASON_CHARACTERS_MAX])
+        problem = RunProblem(run.id, run.name, finding[0], finding[1][:REASON_CHARACTERS_MAX], kv.keyspace)
         if problem.kind == "breach":
             if len(report.breaches) < PROBLEMS_MAX:
                 report.breaches.append(problem)
@@ -126,7 +152,7 @@ async def _report(
             report.problems.append(problem)
         if on_problem is not None:
             on_problem(problem)
-    return report
+    report.keyspaces.append(kv.keyspace)
 
 
 def _replaced(catalog: Catalog, workers: list[set[str]]) -> set[str]:
@@ -143,11 +169,13 @@ class _Subject(NamedTuple):
 
 
 class _Checker:
-    def __init__(self, kv: Client, settings: Settings, supervisor: Supervisor) -> None:
+    def __init__(
+        self, kv: Client, settings: Settings, supervisor: Supervisor, stuck: Counter[Workflow[..., Any]]
+    ) -> None:
         self._kv = kv
         self._settings = settings
         self._supervisor = supervisor
-        self._stuck: Counter[Workflow[..., Any]] = Counter()
+        self._stuck = stuck
 
     async def subjects(self) -> AsyncIterator[_Subject]:
         async for page in queries.pages(self._kv):
@@ -213,7 +241,7 @@ class _Checker:
         listing = cast(_Listing, payloads.checks)
         listing.payloads = payloads
         claimed = transitions.claimed(run, "", run.updated_at, workflow.version, workflow.code)
-        replay = Rehearsal(claimed, entries, payloads)  # type: ignore[abstract]  # a loop without I/O
+        replay = Rehearsal(claimed, entries, payloads, self._kv.keyspace)  # type: ignore[abstract]  # it has no I/O
         if replay.rules > RULES:
             return "pause", "the run needs a newer release"
         if gates.needs_gate(run):

@@ -44,6 +44,7 @@ class RunContext:
     workflow: str
     idempotency_key: str = ""  # in a step: unique to this call, and the same for all its attempts
     attempt: int = 0  # in a step: 1 plus the number of failed attempts. Interrupted attempts do not count
+    keyspace: str = field(default="default", kw_only=True)  # that holds the run
     step: str = field(default="", kw_only=True)  # in a step: its name
     threaded: bool = field(default=False, kw_only=True)  # in a step: whether a worker runs it on a thread
     _kv: Callable[[], Any] | None = field(default=None, kw_only=True, repr=False, compare=False)
@@ -91,7 +92,7 @@ class RunContext:
 
     @property
     def kv(self) -> Any:
-        """In a step: the worker's Client, or a SyncClient in a plain function. Do not close it."""
+        """In a step: a Client of the run's keyspace, or a SyncClient in a plain function. Do not close it."""
         if self._kv is None:
             raise RuntimeError("workflow code cannot use current().kv: move the call into a step")
         return self._kv()

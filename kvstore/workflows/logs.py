@@ -9,6 +9,7 @@ import logging
 import threading
 from collections.abc import Iterator, MutableMapping, Sequence
 from contextlib import ExitStack, contextmanager
+from contextvars import ContextVar
 from typing import Any
 
 from kvstore.runs.records import Entry, Failure, Message, Run
@@ -16,6 +17,17 @@ from kvstore.runs.records import Entry, Failure, Message, Run
 log = logging.getLogger("kvstore.workflows.worker")
 _application = logging.getLogger("kvstore.workflows.run")
 _silencing = threading.Lock()  # workers on two threads would restore each other's record factory
+TENANT: ContextVar[str] = ContextVar("the keyspace that a worker of several is working for")
+
+
+def _name_tenant(record: logging.LogRecord) -> bool:
+    if keyspace := TENANT.get(""):
+        record.__dict__.setdefault("keyspace", keyspace)
+    return True
+
+
+log.addFilter(_name_tenant)
+_application.addFilter(_name_tenant)
 
 
 def is_replaying() -> bool:

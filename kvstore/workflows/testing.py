@@ -46,6 +46,7 @@ def step_context(
     *,
     run_id: str = "test",
     workflow: str = "test",
+    keyspace: str | None = None,
     step: str = "test",
     attempt: int = 1,
     idempotency_key: str | None = None,
@@ -54,7 +55,10 @@ def step_context(
     cancelled: bool = False,
     converter: Converter | None = None,
 ) -> Iterator[StepRecord]:
-    """Set `current()` for the steps that the block calls. The default `idempotency_key` is random."""
+    """Set `current()` for the steps that the block calls. The default `idempotency_key` is random.
+
+    `keyspace` defaults to that of `kv`.
+    """
     if type(attempt) is not int or attempt < 1:
         raise ValueError(f"attempt must be an integer of at least 1, not {attempt!r:.60}")
     payloads = payload.Payloads.of(converter, _Unchanged())
@@ -78,6 +82,7 @@ def step_context(
             workflow,
             key,
             attempt,
+            keyspace=keyspace or getattr(kv, "keyspace", "default"),
             step=step,
             _kv=client,
             payloads=payloads,

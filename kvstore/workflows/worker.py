@@ -1,4 +1,4 @@
-"""The worker, which executes runs. After losing its lease it abandons them, and joins again under a new id."""
+"""The worker, which executes the runs of one keyspace or of many."""
 
 import asyncio
 import math
@@ -10,26 +10,26 @@ from typing import Any
 from prometheus_client import CollectorRegistry
 
 from kvstore.client import Client, SyncClient, TxnDone
+from kvstore.client.keyspaces import checked_selection, selects
 from kvstore.recipes.bridge import Resource, bridged
-from kvstore.recipes.retrier import Retrier
-from kvstore.recipes.tasks import spawn, stop
-from kvstore.runs import queries
 from kvstore.runs.records import Run
-from kvstore.workflows import hooks, origins
+from kvstore.workflows import hooks
 from kvstore.workflows.check import CheckReport, RunProblem, check_runs
 from kvstore.workflows.client import Workflows
 from kvstore.workflows.definitions import Catalog, Workflow
 from kvstore.workflows.dispatching.cron import Cron
-from kvstore.workflows.dispatching.membership import Membership, Settings
+from kvstore.workflows.dispatching.membership import Membership, worker_slots
+from kvstore.workflows.dispatching.queues import served_queues
+from kvstore.workflows.dispatching.settings import Settings
 from kvstore.workflows.engine import step_clients
-from kvstore.workflows.errors import WorkflowError
 from kvstore.workflows.metrics import WorkerMetrics
 from kvstore.workflows.outcomes import Ending
 from kvstore.workflows.supervision.supervisor import Supervisor
+from kvstore.workflows.tenants.roster import Roster
+from kvstore.workflows.tenants.tenant import OnlyTenant, refuse_namesakes
 from kvstore.workflows.values.checks import Checks, checked_option
 from kvstore.workflows.values.hints import Converter
 from kvstore.workflows.values.payload import Codec, Payloads
-from kvstore.workflows.worker_tasks import log
 
 CONCURRENCY = 100
 CONCURRENCY_MAX = 10_000
@@ -47,6 +47,9 @@ class Worker[C: Client | SyncClient](Resource[C]):
     `around_step(context)` and `lifespan(worker)` return context managers, plain or async, that surround each attempt
     of a step and the worker's life. With `debug`, code may block for any time without losing its run.
     `strict` is the default for that option of its workflows.
+
+    `keyspaces` is a name, a pattern such as "tenant-*", or a list of them. The worker then serves those instead of the
+    client's own keyspace, including any that are created later. `concurrency` holds for all of them together.
     """
 
     def __init__(
@@ -54,6 +57,7 @@ class Worker[C: Client | SyncClient](Resource[C]):
         kv: C,
         workflows: Iterable[Workflow[..., Any]],
         *,
+        keyspaces: str | Iterable[str] | None = None,
         concurrency: int = CONCURRENCY,
         lease_ttl: float = LEASE_SECONDS,
         shutdown_timeout: float = SHUTDOWN_SECONDS,
@@ -72,7 +76,8 @@ class Worker[C: Client | SyncClient](Resource[C]):
         if not 0 <= shutdown_timeout < math.inf:
             raise ValueError(f"shutdown_timeout must be finite and at least 0 seconds, not {shutdown_timeout!r}")
         catalog = _catalog(workflows)
-        metrics = WorkerMetrics(catalog)
+        self._keyspaces = None if keyspaces is None else checked_selection(keyspaces)
+        metrics = WorkerMetrics(catalog, kv.keyspace if self._keyspaces is None else _label(self._keyspaces))
         served = {(one.name, one.version): one.origin for versions in catalog.values() for one in versions.values()}
         payloads = Payloads.of(converter, codec, Checks(checked_option(strict), served))
         for versions in catalog.values():
@@ -80,19 +85,19 @@ class Worker[C: Client | SyncClient](Resource[C]):
                 workflow.signature.check_workflow(payloads)
         newest = (versions[max(versions)] for versions in catalog.values())
         crons = [Cron(workflow, metrics) for workflow in newest if workflow.cron is not None]
-        self._settings = Settings(catalog, crons, concurrency, lease_ttl, metrics, payloads=payloads)
+        self._settings = Settings(catalog, served_queues(catalog), crons, concurrency, lease_ttl, metrics, payloads)
         self._shutdown_timeout = shutdown_timeout
         self._around_step = hooks.checked(around_step, "around_step")
         self._lifespan = hooks.checked(lifespan, "lifespan")
         self._debug = debug
-        self._membership: Membership | None = None
+        self._tenants: OnlyTenant | Roster | None = None
         self._supervisor: Supervisor | None = None
         self._cleanup: AsyncExitStack | None = None
 
     @property
     def id(self) -> str | None:
-        """The id under which the worker is registered, if it is."""
-        membership = self._membership
+        """The id under which the worker is registered, if it is. None with `keyspaces`, where each has its own."""
+        membership = self._tenants.membership if isinstance(self._tenants, OnlyTenant) else None
         return membership.id if membership else None
 
     @property
@@ -108,15 +113,21 @@ class Worker[C: Client | SyncClient](Resource[C]):
     @cached_property
     def runs(self) -> Workflows[C]:
         """A `Workflows` whose `start` executes the run in this worker, if it serves the workflow and has room."""
-        return EagerWorkflows(self._kv, self._settings.payloads, lambda: self._membership)
+        if self._keyspaces is not None and not selects(self._keyspaces, self._kv.keyspace):
+            raise ValueError(
+                f"this worker does not serve its client's keyspace {self._kv.keyspace!r}: "
+                "use Workflows(kv.in_keyspace(name))"
+            )
+        return EagerWorkflows(self._kv, self._settings.payloads, self._own_membership)
 
     @bridged
     async def check(self, kv: Client, on_problem: Callable[[RunProblem], object] | None = None) -> CheckReport:
         """Replay the unfinished runs against these workflows, and report those that would pause or newly fail.
 
-        Call it without starting the worker. It runs no step and needs only a read grant.
+        Call it without starting the worker. It runs no step and needs only a read grant. With `keyspaces`, it checks
+        each of them, and raises NotFound if a name or pattern selects none.
         """
-        return await check_runs(kv, self._settings, on_problem)
+        return await check_runs(kv, self._settings, self._keyspaces, on_problem)
 
     async def _open(self, kv: Client) -> None:
         if self._cleanup is not None:
@@ -126,9 +137,9 @@ class Worker[C: Client | SyncClient](Resource[C]):
         self._cleanup = cleanup = AsyncExitStack()
         cleanup.enter_context(step_clients.serving(kv, self._kv))
         settings = self._settings
-        retrier = Retrier(kv, log, settings.metrics.errors.inc)
         try:
-            await self._refuse_namesakes(kv)
+            if self._keyspaces is None:
+                await refuse_namesakes(kv, settings)
             if self._lifespan is not None:
                 await cleanup.enter_async_context(hooks.entered_in_task(self._lifespan(self)))
             self._supervisor = supervisor = Supervisor(
@@ -136,55 +147,46 @@ class Worker[C: Client | SyncClient](Resource[C]):
                 settings.lease_ttl,
                 settings.metrics,
                 debug=self._debug,
+                shared=self._keyspaces is not None,
                 around_step=self._around_step,
             )
             cleanup.callback(supervisor.close)
             cleanup.push_async_callback(supervisor.cleaned_up)
             supervisor.start()
-            await self._join(kv, supervisor, retrier)
+            supervisor.keep_leases(kv)
+            slots = worker_slots(supervisor, settings.concurrency)
+            if self._keyspaces is None:
+                await (tenant := OnlyTenant(kv, settings, supervisor, slots)).open()
+                self._tenants = tenant
+            else:
+                await (roster := Roster(kv, settings, supervisor, slots)).open(self._keyspaces)
+                self._tenants = roster
         except BaseException:
             await self._close(kv)
             raise
-        cleanup.push_async_callback(self._leave, spawn(self._stay_joined(kv, supervisor, retrier)))
+        cleanup.push_async_callback(self._leave)
 
     async def _close(self, kv: Client) -> None:
         cleanup, self._cleanup = self._cleanup, None
         if cleanup is not None:
             await cleanup.aclose()
 
-    async def _refuse_namesakes(self, kv: Client) -> None:
-        """Workers of both classes would claim the runs of each, and pause half of them."""
-        ours = self._settings.origins
-        for peer in (await queries.workers(kv)).values() if ours else ():
-            for name, theirs in peer.origins.items():
-                if breach := origins.unrelated_classes(name, ours.get(name, ()), theirs):
-                    raise WorkflowError(f"another worker serves a workflow of the same name. {breach}")
-
-    async def _join(self, kv: Client, supervisor: Supervisor, retrier: Retrier) -> None:
-        membership = Membership(kv, self._settings, supervisor, retrier)
-        await membership.join()
-        self._membership = membership
-        log.info("worker %s is ready and serves %s", membership.id, ", ".join(self._settings.catalog))
-
-    async def _stay_joined(self, kv: Client, supervisor: Supervisor, retrier: Retrier) -> None:
-        while membership := self._membership:
-            await membership.wait_lost()
-            log.warning("worker %s lost its lease: abandoning its runs and joining again", membership.id)
-            self._settings.metrics.leases_lost.inc()
-            self._membership = None
-            await membership.leave(release=False)
-            await retrier.until_done("register the worker", lambda: self._join(kv, supervisor, retrier))
-
-    async def _leave(self, rejoining: asyncio.Task[None]) -> None:
-        """Invariant: a cancellation at any point skips the rest of the drain, and still releases the runs."""
-        membership, self._membership = self._membership, None
+    async def _leave(self) -> None:
+        tenants, self._tenants = self._tenants, None
+        assert tenants is not None
         try:
-            await stop(rejoining)
-            if membership is not None:
-                await membership.drain(self._shutdown_timeout)
+            await tenants.close(self._shutdown_timeout)
         finally:
-            if membership is not None:
-                await membership.leave(release=True)
+            self._settings.metrics.slots.set(0)
+            self._settings.metrics.show_census(None)
+
+    def _own_membership(self) -> Membership | None:
+        return None if self._tenants is None else self._tenants.membership
+
+
+def _label(keyspaces: list[str]) -> str:
+    """For the series of all tenants together. It is never the name of one."""
+    return ",".join(keyspaces) + ("," if len(keyspaces) == 1 and not keyspaces[0].endswith("*") else "")
 
 
 def _catalog(workflows: Iterable[Workflow[..., Any]]) -> Catalog:

@@ -18,7 +18,7 @@ def simulated(program):
 
 
 def metric(worker, name, **labels):
-    return worker.metrics.get_sample_value(f"kvstore_worker_{name}", labels) or 0
+    return worker.metrics.get_sample_value(f"kvstore_worker_{name}", {"keyspace": "default"} | labels) or 0
 
 
 async def serve(cluster, *workflows):

@@ -29,6 +29,7 @@ from kvstore.workflows import (
 )
 from kvstore.workflows.dispatching.dispatcher import Dispatcher
 from kvstore.workflows.dispatching.head import Head
+from kvstore.workflows.supervision.slots import Slots
 from tests.workflows.simulated import job, metric, reach, simulated, work
 
 
@@ -98,7 +99,7 @@ async def test_an_eager_start_does_not_overtake_a_ready_run(cluster, kv, runs):
     async def execute(due):
         pass
 
-    dispatcher = Dispatcher(kv, Retrier(kv, logging.getLogger(), lambda: None), "execute", execute, concurrency=1)
+    dispatcher = Dispatcher(kv, Retrier(kv, logging.getLogger(), lambda: None), "execute", execute, Slots(1))
     head = Head(keys.due_prefix(keys.RunKeys("a").partition, "job", 1), dispatcher.changed)
     await head.fill(kv)
     for seconds, accepted in ((60, True), (0, False)):

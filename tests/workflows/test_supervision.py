@@ -181,12 +181,11 @@ async def test_a_keeper_that_was_killed_is_replaced(cluster):
 
 
 ORPHANED = """
-import math, sys, types
+import math, sys
 from kvstore.client import Client
 from kvstore.workflows.supervision.keeper import Keeper
 
-lease = types.SimpleNamespace(id=1, ttl=3, count_renewals=lambda age: None)
-(keeper := Keeper(Client(sys.argv[1], timeout=math.inf), lease)).start()
+(keeper := Keeper(Client(sys.argv[1], timeout=math.inf), 3)).start()
 sys.stdin.read()
 """
 

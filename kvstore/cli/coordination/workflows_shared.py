@@ -12,8 +12,9 @@ from kvstore.cli.render import print_json, warn
 from kvstore.cli.target import Target
 from kvstore.remote import failure
 from kvstore.remote.failure import CommandFailed
-from kvstore.runs import json_numbers, queries, views
+from kvstore.runs import json_numbers, views
 from kvstore.runs.errors import RunConflict, RunNotFound, ScheduleNotFound, UnreadableRecord
+from kvstore.runs.served import by_worker
 from kvstore.runs.tags import parse_tags
 
 if TYPE_CHECKING:
@@ -82,7 +83,7 @@ def failure_of(error: KVError, *, schedules: bool = False) -> CommandFailed:
 
 
 async def warn_unserved(client: Client, workflow: str) -> None:
-    served = sorted({name for worker in (await queries.workers(client)).values() for name in worker.workflows})
+    served = sorted({name for names in await by_worker(client) for name in names})
     if workflow not in served:
         others = f" (workers serve {', '.join(map(repr, served[:10]))})" if served else ""
         warn(f"no worker serves {workflow!r}{others}; start one with kvstore worker MODULE")

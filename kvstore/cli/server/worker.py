@@ -14,7 +14,9 @@ from prometheus_client import CollectorRegistry, ProcessCollector, start_http_se
 from prometheus_client.core import CounterMetricFamily
 from prometheus_client.registry import Collector
 
-from kvstore.base.errors import KVError, StartRefused
+from kvstore.base.errors import Invalid, KVError, StartRefused
+from kvstore.base.ids import DEFAULT_KEYSPACE_NAME
+from kvstore.base.keyspace_patterns import is_pattern
 from kvstore.cli.durations import parse_seconds, parse_ttl
 from kvstore.cli.server import logs
 from kvstore.cli.server.worker_check import check_deployment
@@ -29,6 +31,15 @@ from kvstore.workflows.errors import WorkflowError
 from kvstore.workflows.worker import CONCURRENCY, CONCURRENCY_MAX, LEASE_SECONDS, SHUTDOWN_SECONDS, Worker
 
 log = logging.getLogger("kvstore.workflows.worker")
+_KEYSPACES = click.option(
+    "--keyspace",
+    "keyspaces",
+    metavar="NAME",
+    multiple=True,
+    default=[DEFAULT_KEYSPACE_NAME],
+    envvar="KVCTL_KEYSPACE",
+    help="Keyspace to serve, or a pattern such as 'tenant-*', which includes later ones. Repeat it for several.",
+)
 
 
 @click.command(context_settings={"show_default": True})
@@ -67,7 +78,7 @@ log = logging.getLogger("kvstore.workflows.worker")
 @click.option(
     "--log-level", type=click.Choice(["debug", "info", "warning", "error"]), default="info", help="Verbosity."
 )
-@functools.partial(target_options, outermost=True)
+@functools.partial(target_options, outermost=True, keyspace=_KEYSPACES)
 def worker(modules: tuple[str, ...], check: bool, metrics_listen: str | None, log_level: str, **options: Any) -> None:
     """Execute the workflows of one or more Python modules.
 
@@ -81,6 +92,8 @@ def worker(modules: tuple[str, ...], check: bool, metrics_listen: str | None, lo
     It also lists the runs that go on unchecked, where a strict run would pause or see another value.
     """
     target = target_of(click.get_current_context())
+    if len(set(options["keyspaces"])) == 1 and not is_pattern(options["keyspaces"][0]):
+        target.keyspace, options["keyspaces"] = options["keyspaces"][0], None
     if not (check or options["debug"]):  # before the modules load, which may hand the streams to loggers of their own
         queue_stream("stdout")
         queue_stream("stderr")
@@ -94,13 +107,14 @@ def worker(modules: tuple[str, ...], check: bool, metrics_listen: str | None, lo
             kv = target.client()
             try:
                 instance = Worker(kv, workflows, **options)
-            except (ValueError, TypeError) as error:
+            except (ValueError, TypeError, Invalid) as error:
                 raise click.UsageError(str(error)) from None
             if not logging.getLogger().handlers:  # a module may have configured logging
                 logs.configure(node="worker", form=target.output, level=log_level)
             if check:
                 runner = stack.enter_context(asyncio.Runner(loop_factory=new_event_loop))
-                return runner.run(check_deployment(kv, instance, as_json=target.json))
+                is_shared = options["keyspaces"] is not None
+                return runner.run(check_deployment(kv, instance, as_json=target.json, is_shared=is_shared))
             if metrics_listen is not None:
                 stack.enter_context(_metrics_server(metrics_listen, instance.metrics))
             loop = stack.enter_context(asyncio.Runner(loop_factory=new_event_loop)).get_loop()

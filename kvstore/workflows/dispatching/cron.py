@@ -77,8 +77,7 @@ class Cron:
             return True
         if cursor and cursor.corrected < correction.stamp:
             cursor = replace(cursor, time=min(cursor.time, correction.time_ms))
-        known = cursor is not None and cursor.schedule == self._text
-        handled = max(cursor.time // 1000 if cursor else 0, 0 if known else since)
+        known, handled = self._handled(cursor, since)
         tick = self._schedule.latest(handled, now)
         if tick is None and cursor and not known:
             tick = self._shared_tick(cursor, now)
@@ -98,6 +97,17 @@ class Cron:
         if advanced and busy and tick is not None:
             note_skipped(self._metrics, self._id(tick), busy, [self._workflow.version])
         return advanced
+
+    async def next_tick(self, kv: Client, since: int) -> int | None:
+        """The first tick that no worker has handled, in real time. `since` is as for `run`."""
+        stored = await kv.get(self._key)
+        cursor = try_decode(Cursor, stored) if stored else None
+        return self._schedule.after(self._handled(cursor, kv.time_corrections.real(since * 1000) // 1000)[1])
+
+    def _handled(self, cursor: Cursor | None, since: int) -> tuple[bool, int]:
+        """Whether the cursor is of this schedule, and the time up to which ticks start no run."""
+        known = cursor is not None and cursor.schedule == self._text
+        return known, max(cursor.time // 1000 if cursor else 0, 0 if known else since)
 
     def _shared_tick(self, cursor: Cursor, now: int) -> int | None:
         """The latest tick that was missed under the cursor's schedule, if this schedule has it too."""

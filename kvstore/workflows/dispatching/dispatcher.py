@@ -13,6 +13,7 @@ from functools import partial
 from kvstore.client import Client, Invalid, TooLarge
 from kvstore.recipes.retrier import Retrier
 from kvstore.workflows.dispatching.head import Due, Head
+from kvstore.workflows.supervision.slots import Slots
 from kvstore.workflows.worker_tasks import now_ms, timer_seconds
 
 TAKEOVER_MS = 250
@@ -28,27 +29,27 @@ def takeover_delay(workers: list[str], worker: str, partition: int) -> int:
 
 class Dispatcher:
     def __init__(
-        self, kv: Client, retrier: Retrier, action: str, handle: Callable[[Due], Awaitable[None]], concurrency: int
+        self, kv: Client, retrier: Retrier, action: str, handle: Callable[[Due], Awaitable[None]], slots: Slots
     ) -> None:
         self.tasks: dict[asyncio.Task[None], None] = {}  # dicts keep the order deterministic
-        self.overloaded: Callable[[], bool] = lambda: False  # call `resume` when that ends
-        self._held_back = False
+        self.keyspace = kv.keyspace
         self._heads: dict[Head, None] = {}  # those with entries
         self._loading: dict[Head, int] = {}  # with the time until which each is awaited
         self._kv = kv
         self._retrier = retrier
         self._action = action
         self._handle = handle
-        self._concurrency = concurrency
+        self._slots = slots
         self._loop = asyncio.get_running_loop()
+        self.worked_at = self._loop.time()
         self._context = copy_context()  # a task never sees the context variables of whoever caused it
         self._timer: asyncio.TimerHandle | None = None
-        self._scheduled = False
+        self._stopped = False
 
     @property
     def backlog(self) -> bool:
         """Whether new work would have to wait."""
-        if not self._has_room():
+        if self._stopped or not self._slots.has_room(self):
             return True
         return bool(self._heads) and min(map(_ready_at, self._heads)) <= now_ms(self._kv)
 
@@ -69,19 +70,30 @@ class Dispatcher:
 
     def stop(self) -> None:
         """Start no more tasks."""
-        self._concurrency = 0
+        self._stopped = True
+        self._slots.withdraw(self)
         self._cancel_timer()
 
-    def resume(self) -> None:
-        if self._held_back:
-            self._held_back = False
-            self._schedule()
-
-    def _has_room(self) -> bool:
-        if self.overloaded():
-            self._held_back = True
+    def start_next(self) -> bool:
+        """Only the slots call this."""
+        if not self._heads:
             return False
-        return len(self.tasks) < self._concurrency
+        self._cancel_timer()
+        now = now_ms(self._kv)
+        head = min(self._heads, key=partial(_order, now))
+        priority = head.entries[0].priority
+        if (remaining := max(_ready_at(head), self._held_until(priority)) - now) > 0:
+            self._timer = self._loop.call_later(timer_seconds(remaining / 1000), self._schedule)
+            return False
+        index = 0
+        if head.delay_ms:  # the preferred worker may be claiming the first keys right now
+            last = (-priority, now - head.delay_ms)
+            ready = bisect_right(head.entries, last, key=lambda due: (-due.priority, due.time))
+            index = self._kv.random.randrange(ready)
+        due = head.entries[index]
+        head.apply(due.key, None)
+        self._start(due.run_id, partial(self._handle, due), head)
+        return True
 
     def _cancel_timer(self) -> None:
         if self._timer is not None:
@@ -89,28 +101,8 @@ class Dispatcher:
             self._timer = None
 
     def _schedule(self) -> None:
-        if not self._scheduled and len(self.tasks) < self._concurrency:
-            self._scheduled = True
-            self._loop.call_soon(self._dispatch)
-
-    def _dispatch(self) -> None:
-        self._cancel_timer()
-        now = now_ms(self._kv)
-        while self._heads and self._has_room():
-            head = min(self._heads, key=partial(_order, now))
-            priority = head.entries[0].priority
-            if (remaining := max(_ready_at(head), self._held_until(priority)) - now) > 0:
-                self._timer = self._loop.call_later(timer_seconds(remaining / 1000), self._schedule)
-                break
-            index = 0
-            if head.delay_ms:  # the preferred worker may be claiming the first keys right now
-                last = (-priority, now - head.delay_ms)
-                ready = bisect_right(head.entries, last, key=lambda due: (-due.priority, due.time))
-                index = self._kv.random.randrange(ready)
-            due = head.entries[index]
-            head.apply(due.key, None)
-            self._start(due.run_id, partial(self._handle, due), head)
-        self._scheduled = False
+        if not self._stopped:
+            self._slots.request(self)
 
     def _held_until(self, priority: int) -> int:
         """Priorities are strict. Arrival order is worth a wait only when the worker starts."""
@@ -120,6 +112,7 @@ class Dispatcher:
     def _start(self, run_id: str, work: Callable[[], Awaitable[None]], head: Head | None = None) -> asyncio.Task[None]:
         task = self._loop.create_task(self._run(run_id, work, head), context=self._context.copy())
         self.tasks[task] = None
+        self._slots.take()
         task.add_done_callback(self._finished)
         return task
 
@@ -135,7 +128,8 @@ class Dispatcher:
 
     def _finished(self, task: asyncio.Task[None]) -> None:
         del self.tasks[task]
-        self._schedule()
+        self.worked_at = self._loop.time()
+        self._slots.give_back()
 
 
 def _order(now: int, head: Head) -> tuple[bool, int, int]:

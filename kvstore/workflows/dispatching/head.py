@@ -28,9 +28,16 @@ class Due(NamedTuple):
 
 
 class Head:
-    """Empty until the first `reset`, which must follow the opening of the watch."""
+    """Empty until the first `reset`, which must follow the opening of the watch. `on_low` must start `refill`."""
 
-    def __init__(self, prefix: bytes, on_change: Callable[[Head], None], *, ranked: bool = False) -> None:
+    def __init__(
+        self,
+        prefix: bytes,
+        on_change: Callable[[Head], None],
+        on_low: Callable[[Head], None] = lambda _: None,
+        *,
+        ranked: bool = False,
+    ) -> None:
         self.ranked = ranked
         self.filled = False  # at least once
         self._failing = False
@@ -39,7 +46,8 @@ class Head:
         self._prefix = self._boundary = prefix
         self._end = prefix_end(prefix)
         self._on_change = on_change
-        self._low = asyncio.Event()
+        self._on_low = on_low
+        self._low = self._refilling = False
         self._pause = 0.0
         self._changed: set[bytes] | None = None  # during a scan, the keys for which it may be outdated
 
@@ -78,18 +86,18 @@ class Head:
         self.entries, self._boundary, self._failing = [], self._end, False
         self._settle()
 
-    async def keep_filled(self, kv: Client, retrier: Retrier) -> None:
-        while True:
-            await self._low.wait()
+    async def refill(self, kv: Client, retrier: Retrier) -> None:
+        while self._low:
             if self._pause:
                 await asyncio.sleep(self._pause)
                 self._pause = 0.0
             await retrier.until_done("read due runs", lambda: self.fill(kv))
+        self._refilling = False
 
     async def fill(self, kv: Client) -> None:
         start = reached = self._boundary
         if start == self._end:
-            self._low.clear()
+            self._low = False
             return
         # The scan may miss a concurrent write, so accept all events until its extent is known.
         self._boundary, self._changed = self._end, set()
@@ -102,7 +110,7 @@ class Head:
         finally:
             self._changed = None
             self._truncate(reached)
-            self._low.clear()
+            self._low = False
             self._settle()
 
     def _insert(self, key: bytes, value: bytes) -> None:
@@ -117,5 +125,8 @@ class Head:
         if len(self.entries) > KEYS_MAX:
             self._truncate(self.entries[KEYS_MAX].key)
         if len(self.entries) < KEYS_MIN and self._boundary < self._end:
-            self._low.set()
+            self._low = True
+            if not self._refilling:
+                self._refilling = True
+                self._on_low(self)
         self._on_change(self)

@@ -1,4 +1,4 @@
-"""Everything that a worker does under one lease and one id.
+"""Everything that a worker does in one keyspace, under one lease and one id.
 
 One watch per partition covers its keys from `due` to `held`, which are adjacent. Journals and payloads lie outside it.
 
@@ -7,35 +7,32 @@ Invariant: no run stays with a dead worker. A partition is swept when its watch 
 """
 
 import asyncio
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Awaitable, Callable, Mapping
 from contextlib import ExitStack, suppress
-from dataclasses import dataclass
 from functools import partial
-
-from msgspec.structs import replace
 
 from kvstore.client import Client, KVError, TxnDone, Unavailable
 from kvstore.recipes.local_copy import Records, follow
 from kvstore.recipes.retrier import Retrier
 from kvstore.recipes.tasks import first, spawn
 from kvstore.runs import control, keys, transitions
-from kvstore.runs.records import Limit, Run, WorkerInfo, encode, try_decode
-from kvstore.workflows import origins
-from kvstore.workflows.definitions import Catalog, served
+from kvstore.runs.records import Run, WorkerInfo, encode, try_decode
+from kvstore.workflows.definitions import served
 from kvstore.workflows.dispatching.counts import Counts
-from kvstore.workflows.dispatching.cron import Cron, Switch
-from kvstore.workflows.dispatching.dispatcher import Dispatcher, takeover_delay
+from kvstore.workflows.dispatching.cron import Switch
+from kvstore.workflows.dispatching.dispatcher import Dispatcher
 from kvstore.workflows.dispatching.gatekeeper import Gatekeeper
-from kvstore.workflows.dispatching.head import Due, Head
+from kvstore.workflows.dispatching.head import Due
 from kvstore.workflows.dispatching.policies import Policies
+from kvstore.workflows.dispatching.queues import Queues, Work
 from kvstore.workflows.dispatching.recovery import delete_orphan
 from kvstore.workflows.dispatching.runner import Runner
 from kvstore.workflows.dispatching.schedules import Schedules
+from kvstore.workflows.dispatching.settings import Settings
 from kvstore.workflows.engine.step_limits import StepLimits
-from kvstore.workflows.metrics import WorkerMetrics
 from kvstore.workflows.outcomes import Ending
+from kvstore.workflows.supervision.slots import Slots
 from kvstore.workflows.supervision.supervisor import Supervisor
-from kvstore.workflows.values.payload import PLAIN, Payloads
 from kvstore.workflows.worker_tasks import now_ms
 
 DELETIONS_MIN = 4  # at a time; a larger worker does more, to keep up with the runs that it finishes
@@ -45,29 +42,37 @@ REVIEWS_PER_SLOT = 4  # reviews must outpace arrivals: a backlog of reminders wo
 LEAVE_SECONDS = 2.0  # for each phase of leaving; if one fails, the lease's expiry has the same effect
 
 
-@dataclass(frozen=True)
-class Settings:
-    catalog: Catalog
-    crons: Sequence[Cron]
-    concurrency: int
-    lease_ttl: float
-    metrics: WorkerMetrics
-    payloads: Payloads = PLAIN
-
-    @property
-    def origins(self) -> dict[str, tuple[str, ...]]:
-        newest = (versions[max(versions)] for versions in self.catalog.values())
-        return {one.name: classes for one in newest if (classes := origins.classes(one.origin))}
+def worker_slots(supervisor: Supervisor, concurrency: int) -> dict[Work, Slots]:
+    """The bounds on each kind of work, for all of a worker's tenants together."""
+    sizes = {
+        Work.TICK: TICKS_MAX,
+        Work.EXPIRY: max(DELETIONS_MIN, concurrency // 2),
+        Work.PROMOTION: PROMOTIONS_MAX,
+        Work.REVIEW: REVIEWS_PER_SLOT * max(concurrency, PROMOTIONS_MAX),
+    }
+    return {Work.RUN: supervisor.slots} | {work: Slots(size, shared=supervisor.shared) for work, size in sizes.items()}
 
 
 class Membership:
-    def __init__(self, kv: Client, settings: Settings, supervisor: Supervisor, retrier: Retrier) -> None:
+    """`since` is the store's time from which this worker is responsible for its crons' ticks, in milliseconds."""
+
+    def __init__(
+        self,
+        kv: Client,
+        settings: Settings,
+        supervisor: Supervisor,
+        slots: Mapping[Work, Slots],
+        retrier: Retrier,
+        since: int,
+    ) -> None:
         self.id = kv.random.randbytes(8).hex()
         self.loop = asyncio.get_running_loop()
+        self.contested = False  # whether a peer has declared other limits or crons for a workflow of this worker
         self._kv = kv
         self._settings = settings
         self._retrier = retrier
-        self._started_at = now_ms(kv)
+        self._since = since
+        self._registration = settings.registration(now_ms(kv))
         self._lease = kv.lease(settings.lease_ttl)
         self._supervisor = supervisor
         self._keeping = ExitStack()
@@ -76,7 +81,7 @@ class Membership:
             kv, settings.catalog, self._policies, settings.metrics, settings.payloads, lambda: self._runs.backlog
         )
         self._step_limits = StepLimits(kv, self._lease, retrier)
-        self._counts = Counts(kv, self.id, retrier, settings.metrics, self._policies)
+        self.counts = Counts(kv, self.id, retrier, settings.metrics, self._policies)
         self._runner = Runner(
             kv,
             self.id,
@@ -89,47 +94,49 @@ class Membership:
             arrivals=gates.arrivals,
             limits=self._step_limits,
         )
-        self._runs: Dispatcher = Dispatcher(
-            kv, retrier, "claim or execute a run", self._runner.handle, settings.concurrency
-        )
-        self._runs.overloaded = lambda: supervisor.threads.full
-        supervisor.threads.on_room = self._runs.resume
-        deletions = max(DELETIONS_MIN, settings.concurrency // 2)
-        reviews = REVIEWS_PER_SLOT * max(settings.concurrency, PROMOTIONS_MAX)
-        self._chores = {  # which any worker can do, by their range
-            keys.expiry_prefix: Dispatcher(kv, retrier, "delete an expired run", self._expire, deletions),
-            keys.future_prefix: Dispatcher(kv, retrier, "wake a run with a priority", self._promote, PROMOTIONS_MAX),
-            keys.reminder_prefix: Dispatcher(kv, retrier, "admit runs to a limit", gates.remind, reviews),
-        }
         self._schedules = Schedules(kv, settings.catalog, settings.metrics, settings.payloads)
         self._switch = Switch(kv, settings.catalog, retrier)
-        self._ticks = Dispatcher(kv, retrier, "start a scheduled run", self._schedules.fire, TICKS_MAX)
-        self._heads = [self._make_heads(partition) for partition in range(keys.PARTITIONS)]
+        self._dispatchers = {
+            work: Dispatcher(kv, retrier, action, handle, slots[work])
+            for work, action, handle in (
+                (Work.RUN, "claim or execute a run", self._runner.handle),
+                (Work.TICK, "start a scheduled run", self._schedules.fire),
+                (Work.EXPIRY, "delete an expired run", self._expire),
+                (Work.PROMOTION, "wake a run with a priority", self._promote),
+                (Work.REVIEW, "admit runs to a limit", gates.remind),
+            )
+        }
+        self._runs: Dispatcher = self._dispatchers[Work.RUN]
+        self._queues = Queues(kv, self.id, settings.queues, self._dispatchers, retrier)
+        self.queues_read = self._queues.all_read
         self._peers: dict[str, WorkerInfo] = {}
         self._tasks: list[asyncio.Task[object]] = []
         self._endings: list[asyncio.Task[object]] = []
+
+    @property
+    def quiet_seconds(self) -> float:
+        """For how long it has had no work."""
+        dispatchers = self._dispatchers.values()
+        return min(0 if one.tasks else self.loop.time() - one.worked_at for one in dispatchers)
 
     async def join(self) -> None:
         await self._lease.open()
         try:
             self._keeping.enter_context(self._supervisor.keeping(self._kv, self._lease))
-            await self._register(list(self._settings.catalog))
+            await self._register(self._registration)
         except BaseException:
             await self._revoke()
             raise
-        self._settings.metrics.slots.set(self._settings.concurrency)
         self._start("watch the workers", partial(follow, self._kv, self._peers_changed, prefix=keys.WORKERS))
         self._tasks.append(spawn(self._lease.wait_lost()))
         self._endings = list(self._tasks)
-        self._tasks += map(spawn, (self._policies.serve(), self._counts.keep_index(), self._counts.report()))
-        for partition, heads in enumerate(self._heads):
-            for head in heads.values():
-                head.set_delay(0)  # its dispatcher learns that it has not been read yet
+        self._tasks += map(spawn, (self._policies.serve(), self.counts.keep_index(), self.counts.report()))
+        self._queues.start()
+        for partition in range(keys.PARTITIONS):
             self._start("watch for runs", partial(self._watch, partition))
             self._tasks.append(spawn(self._runner.recovery.serve(partition)))
-            self._tasks += [spawn(head.keep_filled(self._kv, self._retrier)) for head in heads.values()]
         for cron in self._settings.crons:
-            self._start("start a scheduled run", partial(cron.run, self._kv, self._started_at // 1000))
+            self._start("start a scheduled run", partial(cron.run, self._kv, self._since // 1000))
         self._tasks.append(spawn(self._switch.serve()))
         self._start("apply a time correction to schedules", self._schedules.follow_corrections)
 
@@ -152,24 +159,26 @@ class Membership:
     def ending(self, run_id: str) -> asyncio.Future[Ending | None] | None:
         return self._runner.ending(run_id)
 
-    async def wait_lost(self) -> None:
-        await first(*self._endings)
+    async def wait_lost(self, timeout: float | None = None) -> bool:
+        await first(*self._endings, timeout=timeout)
+        return any(task.done() for task in self._endings)
 
     async def drain(self, seconds: float) -> None:
         """Claim no more runs, and wait for the steps in progress."""
         self._runs.stop()
-        self._ticks.stop()
+        self._dispatchers[Work.TICK].stop()
         self._runner.drain()
         if self._runs.tasks:
             finished = spawn(asyncio.wait(list(self._runs.tasks)))
-            self._tasks += [finished, spawn(self._register([]))]  # others stop leaving runs to this worker
+            draining = self._settings.registration(self._registration.started_at, draining=True)
+            self._tasks += [finished, spawn(self._register(draining))]  # others stop leaving runs to this worker
             await first(finished, *self._endings, timeout=seconds)
 
     async def leave(self, *, release: bool) -> None:
         """Abandon all executions. Runs that are not released here count as crashed when they are recovered."""
-        self._settings.metrics.slots.set(0)
-        tasks: list[asyncio.Task[object]] = list(self._tasks)
-        for dispatcher in (self._runs, self._ticks, *self._chores.values()):
+        self._queues.stop()
+        tasks: list[asyncio.Task[object]] = [*self._tasks, *self._queues.tasks]
+        for dispatcher in self._dispatchers.values():
             dispatcher.stop()
             tasks += dispatcher.tasks
         for task in tasks:
@@ -183,14 +192,7 @@ class Membership:
         finally:
             await self._revoke()
 
-    async def _register(self, names: list[str]) -> None:
-        limits: dict[str, dict[int, Limit]] = {}
-        for name in names:
-            for version, workflow in self._settings.catalog[name].items():
-                if workflow.flow is not None:
-                    limits.setdefault(name, {})[version] = workflow.flow.limit
-        info = WorkerInfo(names, self._started_at, self._settings.concurrency, limits, self._settings.origins, True)
-        info = replace(info, crons=[cron.name for cron in self._settings.crons])  # which tick during a drain too
+    async def _register(self, info: WorkerInfo) -> None:
         await self._kv.put(keys.worker_key(self.id), encode(info), lease=self._lease)
 
     async def _revoke(self) -> None:
@@ -202,22 +204,6 @@ class Membership:
     def _start(self, action: str, work: Callable[[], Awaitable[object]]) -> None:
         self._tasks.append(spawn(self._retrier.until_done(action, work)))
 
-    def _due_prefixes(self, partition: int, name: str) -> dict[bytes, bool]:
-        """With whether each is ranked."""
-        versions = (None, *self._settings.catalog[name])
-        return {
-            keys.due_prefix(partition, name, one, ranked=ranked): ranked for one in versions for ranked in (False, True)
-        }
-
-    def _make_heads(self, partition: int) -> dict[bytes, Head]:
-        heads = {area(partition): Head(area(partition), chore.changed) for area, chore in self._chores.items()}
-        for name in self._settings.catalog:
-            for prefix, ranked in self._due_prefixes(partition, name).items():
-                heads[prefix] = Head(prefix, self._runs.changed, ranked=ranked)
-            prefix = keys.fire_prefix(partition, name)
-            heads[prefix] = Head(prefix, self._ticks.changed)
-        return heads
-
     def _peers_changed(self, records: Records) -> bool:
         """Returns True once this worker's own registration is gone."""
         self._peers = {}
@@ -226,50 +212,37 @@ class Membership:
                 self._peers[worker] = try_decode(WorkerInfo, event.value or b"") or WorkerInfo([])
         if self.id not in self._peers:
             return True
+        self.contested |= any(_disagree(self._registration, peer) for peer in self._peers.values())
         self._policies.peers_changed(self._peers)
-        self._counts.peers_changed(self._peers)
+        self.counts.peers_changed(self._peers)
         self._switch.peers_changed()
-        everyone = sorted(self._peers)
-        for partition, heads in enumerate(self._heads):
+        self._queues.peers_changed(self._peers)
+        for partition in range(keys.PARTITIONS):
             self._runner.recovery.request(partition)
-            for area in self._chores:
-                heads[area(partition)].set_delay(takeover_delay(everyone, self.id, partition))
-        for name in self._settings.catalog:
-            serving = [worker for worker in everyone if worker == self.id or name in self._peers[worker].workflows]
-            for partition, heads in enumerate(self._heads):
-                for prefix in (*self._due_prefixes(partition, name), keys.fire_prefix(partition, name)):
-                    heads[prefix].set_delay(takeover_delay(serving, self.id, partition))
         return False
 
     async def _watch(self, partition: int) -> None:
-        heads, runner = self._heads[partition], self._runner
+        queues, heads, runner = self._queues, self._queues.heads, self._runner
         own = keys.held_prefix(partition, self.id)
-        async with self._kv.watch(start=min(heads), end=keys.prefix_end(keys.held_prefix(partition))) as events:
+        start, end = keys.queues_range(partition)[0], keys.prefix_end(keys.held_prefix(partition))
+        async with self._kv.watch(start=start, end=end) as events:
             # Anything may have happened since an earlier watch failed.
-            await self._reset_heads(partition)
+            await queues.reset(partition)
             runner.recovery.request(partition)
             runner.notify_all(partition)
             async for event in events:
-                if head := heads.get(event.key.rsplit(b"/", 2)[0] + b"/"):
+                if head := heads.get(prefix := keys.queue_of(event.key)):
                     head.apply(event.key, event.value)
-                elif event.type == "put" and (held := keys.parse_held(event.key)):
+                elif event.type != "put":
+                    if event.key.startswith(own) and (held := keys.parse_held(event.key)):
+                        runner.released(held[1])
+                elif held := keys.parse_held(event.key):
                     if held[0] == self.id:
                         runner.held(held[1], event.version)
                     elif held[0] not in self._peers:
                         runner.recovery.request(partition)
-                elif event.key.startswith(own) and (held := keys.parse_held(event.key)):
-                    runner.released(held[1])
-
-    async def _reset_heads(self, partition: int) -> None:
-        """Where neither schedules nor priorities are in use, one read covers all their ranges, which are adjacent."""
-        start, end = keys.fire_prefix(partition), keys.prefix_end(keys.ranked_prefix(partition))
-        page = await self._kv.scan_page(start=start, end=end, limit=1, keys_only=True)
-        empty_until = page.items[0].key if page.items else page.cursor or end
-        for prefix, head in self._heads[partition].items():
-            if start <= prefix and keys.prefix_end(prefix) <= empty_until:
-                head.set_empty()
-            else:
-                head.reset()
+                elif head := queues.add(prefix):
+                    head.apply(event.key, event.value)
 
     async def _promote(self, due: Due) -> None:
         if (await self._kv.txn(*transitions.promote(transitions.Stored.of(due.value), now_ms(self._kv)))).failed == 0:
@@ -281,3 +254,10 @@ class Membership:
             self._settings.metrics.expired.inc()
         else:
             await delete_orphan(self._kv, due.run_id, due.key)
+
+
+def _disagree(ours: WorkerInfo, theirs: WorkerInfo) -> bool:
+    def declared(info: WorkerInfo, name: str) -> object:
+        return info.limits.get(name), name in (info.workflows if info.crons is None else info.crons)
+
+    return any(declared(ours, name) != declared(theirs, name) for name in ours.workflows if name in theirs.workflows)

@@ -275,6 +275,7 @@ class Attempt:
             journal.run.name,
             self._key,
             self._entry.attempts,
+            keyspace=journal.kv.keyspace,
             step=self._entry.name,
             threaded=self._step.threaded,
             progress=self._state,
@@ -305,7 +306,7 @@ class Attempt:
                 async with on_loop:
                     try:
                         # The wait for a thread does not count towards the timeouts.
-                        thread = await start(step.name, work, punctual=punctual) if step.threaded else None
+                        thread = await start(step.name, work, context.keyspace, punctual) if step.threaded else None
                         async with asyncio.timeout(limit) as timeout:
                             progress.begin(timeout, step.heartbeat_timeout)
                             with Unforked():

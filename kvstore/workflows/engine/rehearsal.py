@@ -25,7 +25,7 @@ def foresee_pause(replay: Replay, entries: dict[str, Entry], body: Callable[[], 
 
     A TaskGroup cancels its other tasks before it raises a bug. Their children would roll back, irreversibly.
     """
-    rehearsal = Rehearsal(replay.run, dict(entries), replay.payloads)  # type: ignore[abstract]  # a loop without I/O
+    rehearsal = Rehearsal(replay.run, dict(entries), replay.payloads, replay.keyspace)  # type: ignore[abstract]
     rehearsal.on_error, rehearsal.watch = replay.on_error, replay.watch
     try:
         with suppress(WorkflowError):

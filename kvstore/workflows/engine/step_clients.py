@@ -4,8 +4,8 @@ Invariant: a plain function never gets the asynchronous client, whose calls do n
 """
 
 import asyncio
-from collections.abc import Iterator
-from contextlib import contextmanager
+from collections.abc import Callable, Iterator
+from contextlib import AbstractContextManager, contextmanager
 from contextvars import ContextVar
 from dataclasses import dataclass
 
@@ -25,12 +25,23 @@ class _Shared:
 _SERVED: dict[Client, _Shared] = {}  # the clients of running workers. Each entry changes only on its client's loop
 
 
-@contextmanager
-def serving(kv: Client, given: Client | SyncClient) -> Iterator[None]:
+def serving(kv: Client, given: Client | SyncClient) -> AbstractContextManager[None]:
     """Offer a worker's client to steps. `given` is the client that the worker was created with."""
+    if isinstance(given, SyncClient):
+        return _offering(kv, lambda: given, owned=False)
+    return _offering(kv, lambda: SyncClient.like(kv), owned=True)
+
+
+def serving_tenant(kv: Client, parent: Client) -> AbstractContextManager[None]:
+    """Likewise for one keyspace of a worker that is `serving` with `parent`. All share one blocking client."""
+    blocking = _SERVED[parent].blocking
+    return _offering(kv, lambda: blocking and blocking.in_keyspace(kv.keyspace), owned=False)
+
+
+@contextmanager
+def _offering(kv: Client, blocking: Callable[[], SyncClient | None], *, owned: bool) -> Iterator[None]:
     if (shared := _SERVED.get(kv)) is None:
-        blocking = given if isinstance(given, SyncClient) else SyncClient.like(kv)
-        shared = _SERVED[kv] = _Shared(asyncio.get_running_loop(), blocking, blocking is not given)
+        shared = _SERVED[kv] = _Shared(asyncio.get_running_loop(), blocking(), owned)
     shared.workers += 1
     try:
         yield

@@ -1,6 +1,6 @@
-"""A child process that renews the worker's lease while the GIL or a debugger keeps the event loop from doing so.
+"""A child process that renews the worker's leases while the GIL or a debugger keeps the event loop from doing so.
 
-The child runs this file as a script. It gets the client's settings through a pipe, and the two share three times.
+The child runs this file as a script. It gets the client's settings through a pipe, and the two share a `LeaseTable`.
 
 Invariant: the child renews only while other threads of the worker compete for the GIL or keep it, or a debugger holds
            the worker. One that is dead, stopped or blocked loses its lease as it would without the child.
@@ -20,11 +20,13 @@ import sys
 import tempfile
 import threading
 import time
-from contextlib import suppress
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import NamedTuple
 
-from kvstore.client import Client, KVError, Lease, LeaseNotFound
+from kvstore.client import Client, KVError, Lease
+from kvstore.workflows.supervision.lease_table import TABLE_BYTES, LeaseTable, Row
 
 LOOKS_PER_TTL = 6
 LOOK_SECONDS_MAX = 1.0
@@ -34,8 +36,6 @@ COMPUTING_SHARE = 0.05  # of one processor
 BEAT_SECONDS_MAX = 0.5  # between two reports, unless a call keeps the GIL
 SILENT_TTLS = 6  # how long one call may keep the GIL
 SILENT_SECONDS_MIN = 60.0
-_BEAT, _DEBUGGED, _RENEWED = range(3)
-_SHARED_BYTES = 3 * 8
 
 log = logging.getLogger("kvstore.workflows.worker")
 
@@ -47,13 +47,8 @@ def _clock() -> float:
     return time.clock_gettime(getattr(time, "CLOCK_BOOTTIME", time.CLOCK_MONOTONIC))
 
 
-def _times(descriptor: int) -> memoryview[float]:
-    return memoryview(mmap.mmap(descriptor, _SHARED_BYTES)).cast("d")
-
-
 class _Orders(NamedTuple):
     kv: Client
-    lease: int
     ttl: float
     worker: int  # its process id
     loop_thread: int
@@ -64,14 +59,25 @@ class _Orders(NamedTuple):
 class Keeper:
     """Create it on the event loop's thread. The other methods work on any thread. With `always`, it never stops."""
 
-    def __init__(self, kv: Client, lease: Lease, *, always: bool = False) -> None:
-        self._orders = _Orders(kv, lease.id, lease.ttl, os.getpid(), threading.get_native_id(), -1, always)
+    def __init__(self, kv: Client, ttl: float, *, always: bool = False) -> None:
+        self._orders = _Orders(kv, ttl, os.getpid(), threading.get_native_id(), -1, always)
         self._lock = threading.Lock()
         self._start_at = 0.0  # the earliest time for the next child
         self._failures = 0
         self._child: subprocess.Popen[bytes] | None = None
-        self._times: memoryview[float] | list[float] = [_clock(), -math.inf, -math.inf]
-        lease.count_renewals(self._age)
+        self._table = LeaseTable(bytearray(TABLE_BYTES))
+        self._table.report(_clock(), -math.inf)
+
+    @contextmanager
+    def keeping(self, keyspace: str, lease: Lease) -> Iterator[None]:
+        with self._lock:
+            row = self._table.add(keyspace, lease.id)
+        lease.count_renewals(lambda: _clock() - self._table.renewed_at(row))
+        try:
+            yield
+        finally:
+            with self._lock:
+                self._table.remove(row)
 
     def start(self) -> None:
         """A worker that never competes for the GIL needs no child, so this waits for the first sign that it may."""
@@ -86,9 +92,8 @@ class Keeper:
     def report(self, *, blocked: bool, debugged: bool) -> None:
         """Call this several times a second, from a thread that observes the event loop."""
         now = _clock()
-        self._times[_BEAT] = -math.inf if blocked else now
-        self._times[_DEBUGGED] = now if debugged else -math.inf
         with self._lock:
+            self._table.report(-math.inf if blocked else now, now if debugged else -math.inf)
             if self._child is not None and (code := self._child.poll()) is not None:
                 self._child = None
                 if code:
@@ -105,20 +110,16 @@ class Keeper:
             child.kill()
             child.wait()
 
-    def _age(self) -> float:
-        return _clock() - self._times[_RENEWED]
-
     def _spawn(self) -> None:
         if sys.platform == "win32":
             raise OSError("on Windows, a helper process cannot inherit the worker's memory")
         if not Path(sys.executable or "").name.lower().startswith(("python", "pypy")):  # such as uWSGI
             raise OSError(f"{sys.executable!r} is not a Python interpreter")
         with tempfile.TemporaryFile() as file:
-            file.truncate(_SHARED_BYTES)
-            times = _times(file.fileno())
-            times[_BEAT], times[_DEBUGGED], times[_RENEWED] = self._times
+            file.write(self._table.memory)
+            file.flush()
             orders = pickle.dumps(tuple(self._orders._replace(shared=file.fileno())))
-            self._times = times
+            self._table.memory = mmap.mmap(file.fileno(), TABLE_BYTES)
             self._child = child = subprocess.Popen(
                 [sys.executable, "-P", __file__],
                 stdin=subprocess.PIPE,
@@ -159,36 +160,38 @@ def _usage(orders: _Orders, beat: float) -> _Usage:
 
 
 async def _keep(orders: _Orders) -> None:
-    times, pause = _times(orders.shared), min(orders.ttl / LOOKS_PER_TTL, LOOK_SECONDS_MAX)
+    table = LeaseTable(mmap.mmap(orders.shared, TABLE_BYTES))
+    pause = min(orders.ttl / LOOKS_PER_TTL, LOOK_SECONDS_MAX)
     silence_max, busy = max(SILENT_TTLS * orders.ttl, SILENT_SECONDS_MIN), COMPUTING_SHARE * pause
-    usage = _usage(orders, times[_BEAT])
-    async with orders.kv as kv:
+    usage = _usage(orders, table.reported()[0])
+    renewing: set[int] = set()  # rows. A keyspace that does not respond delays no other
+
+    async def renew(row: Row, now: float) -> None:
+        try:
+            with suppress(KVError):
+                await kv.in_keyspace(row.keyspace).renew_lease(row.lease, timeout=orders.ttl / 3)
+                table.set_renewed(row, now)
+        finally:
+            renewing.remove(row.number)
+
+    async with orders.kv as kv, asyncio.TaskGroup() as tasks:
         while True:
             await asyncio.sleep(pause)
-            before, usage, now = usage, _usage(orders, times[_BEAT]), _clock()
-            silence = now - times[_BEAT]
+            beat, debugged = table.reported()
+            before, usage, now = usage, _usage(orders, beat), _clock()
+            silence = now - beat
             gil_kept = silence > BEAT_SECONDS_MAX and usage.asleep and usage.loop - before.loop < busy
             held_up = (gil_kept or usage.threads - before.threads > busy) and silence < silence_max
-            if orders.always or held_up or now - times[_DEBUGGED] < orders.ttl:
-                try:
-                    await kv.renew_lease(orders.lease, timeout=orders.ttl / 3)
-                    times[_RENEWED] = now
-                except LeaseNotFound:
-                    return
-                except KVError:
-                    continue
-
-
-async def _keep_connecting(orders: _Orders) -> None:
-    while True:
-        with suppress(KVError):  # the store is unavailable
-            return await _keep(orders)
-        await asyncio.sleep(LOOK_SECONDS_MAX)
+            if orders.always or held_up or now - debugged < orders.ttl:
+                for row in table.rows():
+                    if row.number not in renewing:
+                        renewing.add(row.number)
+                        tasks.create_task(renew(row, now))
 
 
 async def _follow_worker(orders: _Orders) -> None:
     """Exits with the worker, even in the middle of a request that has no timeout."""
-    keeping = asyncio.create_task(_keep_connecting(orders))
+    keeping = asyncio.create_task(_keep(orders))
     while os.getppid() == orders.worker:
         if (await asyncio.wait([keeping], timeout=FOLLOW_SECONDS))[0]:
             return keeping.result()

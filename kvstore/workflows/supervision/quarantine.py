@@ -48,6 +48,7 @@ def _start(kv: Client, run: Run, change: Callable[[Run, int], Run], on_stored: C
                     return
 
     def work(second: Client) -> None:
+        logs.TENANT.set(kv.keyspace)
         try:
             asyncio.run(write(second))
         except KVError as error:

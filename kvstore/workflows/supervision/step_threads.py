@@ -5,6 +5,7 @@ few at a time, and only while that wait is short. Steps that sleep or wait for I
 
 Invariant: a step function that has no running thread does not wait for the CPU, so every kind of step makes progress.
 Invariant: a step that has started is left alone. If many begin to compute later, the keeper renews the lease.
+Invariant: tenants share the threads by the rule of slots.py.
 Invariant: only the event loop changes this state.
 """
 
@@ -22,6 +23,7 @@ from typing import Any
 from kvstore.workflows import logs
 from kvstore.workflows.context import CURRENT
 from kvstore.workflows.metrics import WorkerMetrics
+from kvstore.workflows.supervision.slots import may_take
 from kvstore.workflows.worker_tasks import log
 
 ABANDONED_MAX = 1_000  # threads that are replaced; further ones reduce the pool
@@ -46,8 +48,10 @@ class LagProbe:
 
 
 class _Job:
-    def __init__(self, name: str, function: Callable[[], Any], result: asyncio.Future[Any]) -> None:
+    def __init__(self, name: str, keyspace: str, function: Callable[[], Any], result: asyncio.Future[Any]) -> None:
         self.name = name
+        self.keyspace = keyspace
+        self.kind = keyspace, name
         self.function = function
         self.result = result
         self.context = contextvars.copy_context()
@@ -58,17 +62,22 @@ class _Job:
 class StepThreads:
     """`size` steps run at once. In a simulation, the loop provides the threads and nothing is measured."""
 
-    def __init__(self, size: int, lease_ttl: float, metrics: WorkerMetrics, *, simulated: bool) -> None:
-        self.on_room: Callable[[], object] = lambda: None
+    def __init__(
+        self, size: int, lease_ttl: float, metrics: WorkerMetrics, *, simulated: bool, shared: bool = False
+    ) -> None:
+        self.on_room: Callable[[], object] = lambda: None  # whenever `is_full` may have turned false
         self.on_thread: Callable[[], object] = lambda: None  # before each step that gets one
         self.abandoned = 0
         self._size = size
         self._lag_max = max(lease_ttl * LAG_PER_TTL, LAG_SECONDS_MIN)
         self._metrics = metrics
         self._simulated = simulated
+        self._shared = shared
         self._loop = asyncio.get_running_loop()
-        self._queues: dict[str, dict[_Job, None]] = {}  # by step name; none is empty
-        self._running: Counter[str] = Counter()
+        self._queues: dict[tuple[str, str], dict[_Job, None]] = {}  # by keyspace and step name; none is empty
+        self._running: Counter[str] = Counter()  # by step name
+        self._holding: Counter[str] = Counter()  # threads, by keyspace
+        self._waiting: Counter[str] = Counter()  # queued steps, likewise
         self._reported: Counter[str] = Counter()  # abandoned threads, by step name
         self._queued = self._busy = self._idle = 0
         self._credit = BURST
@@ -76,29 +85,34 @@ class StepThreads:
         self._probe: asyncio.TimerHandle | None = None
         self._work: SimpleQueue[_Job | None] = SimpleQueue()
 
-    @property
-    def full(self) -> bool:
-        """Whether another plain step would have to wait for longer than a moment."""
-        return self._busy + self._queued >= self._capacity or (self._queued > 0 and self._congested)
+    def is_full(self, keyspace: str) -> bool:
+        """Whether another plain step of the tenant would have to wait for longer than a moment."""
+        if not self._busy and not self._queued:
+            return self._capacity <= 0
+        queued = self._waiting[keyspace]
+        free, held = self._capacity - self._busy - queued, self._holding[keyspace] + queued
+        return not may_take(free, held, shared=self._shared) or (queued > 0 and self._congested)
 
     @property
     def exhausted(self) -> bool:
         return self.abandoned >= ABANDONED_MAX
 
-    async def start(self, name: str, function: Callable[[], Any], *, punctual: bool = False) -> asyncio.Future[Any]:
+    async def start(
+        self, name: str, function: Callable[[], Any], keyspace: str = "", punctual: bool = False
+    ) -> asyncio.Future[Any]:
         """Return once the function has a thread. Cancelling the future abandons the thread.
 
         A `punctual` step has used a start of its rate limit, and a wait would crowd it together with later ones. Such
         steps may double the number of threads.
         """
-        job = _Job(name, function, self._loop.create_future())
+        job = _Job(name, keyspace, function, self._loop.create_future())
         job.result.add_done_callback(partial(self._withdraw, job))
-        if name not in self._queues and (self._admits(name) or (punctual and self._busy < 2 * self._capacity)):
+        if job.kind not in self._queues and (self._admits(job.kind) or (punctual and self._busy < 2 * self._capacity)):
             self._launch(job)
             return job.result
         job.admitted = self._loop.create_future()
-        self._queues.setdefault(name, {})[job] = None
-        self._count_queued(1)
+        self._queues.setdefault(job.kind, {})[job] = None
+        self._count_queued(job, 1)
         self._measure()
         try:
             await job.admitted
@@ -123,31 +137,33 @@ class StepThreads:
     def _congested(self) -> bool:
         return self._lag > self._lag_max
 
-    def _admits(self, name: str) -> bool:
-        if self._busy >= self._capacity:
+    def _admits(self, kind: tuple[str, str]) -> bool:
+        keyspace, name = kind
+        if not may_take(self._capacity - self._busy, self._holding[keyspace], shared=self._shared):
             return False
         return self._simulated or not self._running[name] or (self._credit > 0 and not self._congested)
 
-    def _count_queued(self, change: int) -> None:
+    def _count_queued(self, job: _Job, change: int) -> None:
         self._queued += change
+        _add(self._waiting, job.keyspace, change)
         self._metrics.waiting_steps.set(self._queued)
 
     def _dequeue(self, job: _Job) -> None:
-        queue = self._queues.pop(job.name)
+        queue = self._queues.pop(job.kind)
         del queue[job]
         if queue:
-            self._queues[job.name] = queue  # now the last, so that step functions take turns
-        self._count_queued(-1)
+            self._queues[job.kind] = queue  # now the last, so that step functions take turns
+        self._count_queued(job, -1)
 
     def _dispatch(self) -> None:
-        while (name := next(filter(self._admits, self._queues), None)) is not None:
-            self._dequeue(job := next(iter(self._queues[name])))
+        while self._queues and (kinds := list(filter(self._admits, self._queues))):
+            kind = min(kinds, key=lambda one: self._holding[one[0]])
+            self._dequeue(job := next(iter(self._queues[kind])))
             if job.admitted is not None and not job.admitted.done():
                 job.admitted.set_result(None)
                 self._launch(job)
         self._measure()
-        if not self.full:
-            self.on_room()
+        self.on_room()
 
     def _measure(self) -> None:
         if self._queued and self._probe is None and self._busy < self._capacity and not self._simulated:
@@ -181,6 +197,7 @@ class StepThreads:
         self._credit = max(self._credit - 1, 0)
         self._busy += 1
         self._running[job.name] += 1
+        self._holding[job.keyspace] += 1
 
     def _serve(self) -> None:
         while (job := self._work.get()) is not None:
@@ -225,7 +242,7 @@ class StepThreads:
             self._count_abandoned(job.name, 1)
             if self.abandoned == ABANDONED_MAX:
                 log.error("%d threads are abandoned, and no more are replaced: restart the worker", ABANDONED_MAX)
-        elif job in self._queues.get(job.name, ()):
+        elif job in self._queues.get(job.kind, ()):
             self._dequeue(job)
         else:
             return
@@ -234,8 +251,16 @@ class StepThreads:
     def _release(self, job: _Job) -> None:
         self._busy -= 1
         self._running[job.name] -= 1
+        _add(self._holding, job.keyspace, -1)
 
     def _count_abandoned(self, name: str, change: int) -> None:
         self.abandoned += change
         self._reported[name] += change
         self._metrics.abandoned_threads.inc(change)
+
+
+def _add(counts: Counter[str], keyspace: str, change: int) -> None:
+    """Keeps no entry for a tenant that has gone."""
+    counts[keyspace] += change
+    if not counts[keyspace]:
+        del counts[keyspace]

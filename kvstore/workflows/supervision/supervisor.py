@@ -1,13 +1,14 @@
 """Protects a worker from the code that it runs.
 
-See step_threads and keeper (plain steps), watchdog and step_tasks (code on the event loop) and forks (child
-processes). On a simulated loop nothing is measured, so that a seed always gives the same execution.
+See step_threads and keeper (plain steps), watchdog and step_tasks (code on the event loop), forks (child
+processes) and slots (other tenants). On a simulated loop nothing is measured, so that a seed always gives the same
+execution.
 """
 
 import asyncio
 import time
-from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from collections.abc import Callable
+from contextlib import AbstractContextManager, nullcontext
 from typing import Any
 
 from kvstore.client import Client, Lease
@@ -15,6 +16,7 @@ from kvstore.workflows.engine.journal import Journal
 from kvstore.workflows.metrics import WorkerMetrics
 from kvstore.workflows.supervision import forks
 from kvstore.workflows.supervision.keeper import Keeper
+from kvstore.workflows.supervision.slots import Slots
 from kvstore.workflows.supervision.step_tasks import StepTasks
 from kvstore.workflows.supervision.step_threads import StepThreads
 from kvstore.workflows.supervision.watchdog import Suspect, Watchdog
@@ -27,7 +29,10 @@ CLEANUP_SECONDS = 5.0  # for the hooks and `finally` blocks of a cancelled attem
 
 
 class Supervisor:
-    """With `debug`, no code is interrupted, and the lease is kept for as long as the process lives."""
+    """With `debug`, no code is interrupted, and the lease is kept for as long as the process lives.
+
+    `shared` says that the worker has several tenants.
+    """
 
     def __init__(
         self,
@@ -36,13 +41,19 @@ class Supervisor:
         metrics: WorkerMetrics,
         *,
         debug: bool = False,
+        shared: bool = False,
         around_step: Callable[[Any], object] | None = None,
     ) -> None:
         self.around_step = around_step
         self.metrics = metrics
+        self.shared = shared
         self._debug = debug
+        self._lease_ttl = lease_ttl
         self._simulated: bool = getattr(asyncio.get_running_loop(), "simulated", False)
-        self.threads = StepThreads(max(THREADS_MIN, concurrency), lease_ttl, metrics, simulated=self._simulated)
+        size = max(THREADS_MIN, concurrency)
+        self.threads = StepThreads(size, lease_ttl, metrics, simulated=self._simulated, shared=shared)
+        self.slots = Slots(concurrency, shared=shared)  # of runs
+        self.slots.overloaded, self.threads.on_room = self.threads.is_full, self.slots.hand_out_soon
         self.watchdog = Watchdog(lease_ttl, metrics)
         self._tasks: StepTasks | None = None
         self._iteration_seconds = lease_ttl * ITERATION_PER_TTL
@@ -61,20 +72,18 @@ class Supervisor:
             if not self._debug:
                 self.watchdog.start()
 
-    @contextmanager
-    def keeping(self, kv: Client, lease: Lease) -> Iterator[None]:
-        """Protect an open lease from the GIL."""
-        if self._simulated:
-            yield
-            return
-        self.watchdog.keeper = keeper = Keeper(kv, lease, always=self._debug)
-        self.threads.on_thread = keeper.start
-        try:
+    def keep_leases(self, kv: Client) -> None:
+        """Prepare `keeping`. The client reaches the keyspaces of all leases."""
+        if not self._simulated:
+            self.watchdog.keeper = keeper = Keeper(kv, self._lease_ttl, always=self._debug)
+            self.threads.on_thread = keeper.start
             if self._debug:
                 keeper.start()
-            yield
-        finally:
-            keeper.close()
+
+    def keeping(self, kv: Client, lease: Lease) -> AbstractContextManager[None]:
+        """Protect an open lease from the GIL."""
+        keeper = self.watchdog.keeper
+        return nullcontext() if keeper is None else keeper.keeping(kv.keyspace, lease)
 
     async def let_loop_run(self) -> None:
         """Call this before an async step. Many that block briefly would together keep the loop from the lease."""
@@ -101,6 +110,8 @@ class Supervisor:
         if self._tasks is not None:
             self._tasks.close()
         self.watchdog.close()
+        if self.watchdog.keeper is not None:
+            self.watchdog.keeper.close()
         self.threads.close()
 
     def outside_task[T](self, function: Callable[[], T]) -> asyncio.Future[T]:

@@ -122,7 +122,7 @@ class Watchdog:
 
     def pause(self, journal: Journal, problem: str) -> None:
         """Pause a run that its execution cannot pause. Safe on any thread."""
-        paused = self._metrics.executions.labels(journal.run.name, "paused").inc
+        paused = self._metrics.of(journal.kv.keyspace).executions.labels(journal.run.name, "paused").inc
         quarantine.pause(journal.kv, journal.run, Failure(RunStuck.__name__, problem), paused)
 
     def _tick(self) -> None:
@@ -204,7 +204,7 @@ class Watchdog:
         what = f"async step {step!r}" if step else "workflow code"
         problem = f"{what} blocked the event loop for {seconds:.1f} s{where}"
         self._metrics.stuck_runs.labels(run.name).inc()
-        fields = logs.fields(run.id, run.name, step, 0)
+        fields = logs.fields(run.id, run.name, step, 0) | {"keyspace": suspect.journal.kv.keyspace}
         log.error("run %r of workflow %r is stuck: %s\n%s", run.id, run.name, problem, stack, extra=fields)
         return f"{problem}: move long or blocking work into a plain step, and then retry the run"
 
