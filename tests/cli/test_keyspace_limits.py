@@ -33,7 +33,7 @@ def test_limits_are_set_and_listed():
         output = ctl(*command, "--rate-limit", "5000").stdout
         assert output == "keyspace default: quota 1.0 GiB, 5,000 operations per second, suspended\n"
         cells = ctl("keyspaces").stdout.splitlines()[2].split()
-        assert (cells[-8:-4], cells[-2:]) == (["1.0", "GiB", "0", "5,000"], ["0", "suspended"])
+        assert (cells[-9:-5], cells[-3:]) == (["1.0", "GiB", "0", "5,000"], ["0", "-", "suspended"])
         assert "--resume" in ctl.error("put", "k", "v", exit_code=1)
         ctl(*command, "--resume")
         ctl("put", "k", "v")
