@@ -29,7 +29,9 @@ LISTING_PIECES_MAX = POSITION_PIECES_MAX // 4  # each page may add a piece, and 
 
 
 class CatchUp:
-    def __init__(self, feed: Feed, source: Source, tasks: Tasks, metrics: Metrics, charge: Callable[[], None]) -> None:
+    def __init__(
+        self, feed: Feed, source: Source, tasks: Tasks, metrics: Metrics, charge: Callable[[], object]
+    ) -> None:
         """`charge` counts one page towards the keyspace's rate limit, or raises KVError."""
         self._feed = feed
         self._source = source
