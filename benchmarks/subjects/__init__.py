@@ -33,6 +33,7 @@ from benchmarks.subjects import (
     soak,
     standby,
     streams,
+    tenants,
     throughput,
     transactions,
     transfers,
@@ -75,6 +76,7 @@ SUBJECTS = {
     # uvloop cannot start PostgreSQL as another user.
     "workflows": Subject(workflows.measure, 110, "beside Temporal and DBOS", new_loop=asyncio.new_event_loop),
     "workers": Subject(workers.measure, 240, "queued runs beside release 0.4.0, and what strict costs"),
+    "tenants": Subject(tenants.measure, 200, "one worker for 200 keyspaces: memory, idle cost and turns"),
     "streams": Subject(streams.measure, 45, "from a step's emit to its reader, beside a put"),
     "limits": Subject(limits.measure, 230, "100,000 workflow runs that wait for a limit"),
     "changes": Subject(changes.measure, 95, "failover, split, join, drain and loss", uses_etcd=True),

@@ -73,7 +73,10 @@ async def test_serves_a_file_and_exits_despite_a_blocked_step(tmp_path, together
             runs = Workflows(kv)
             assert await runs.result(await runs.start("doubling", 21), timeout=60) == 42
             async with aiohttp.ClientSession() as session, session.get(url) as response:
-                assert 'kvstore_worker_steps_total{keyspace="default",outcome="completed",step="double"} 1' in await response.text()
+                assert (
+                    'kvstore_worker_steps_total{keyspace="default",outcome="completed",step="double"} 1'
+                    in await response.text()
+                )
             await runs.start("doubling", None, id="blocked")
             await process.stderr.readuntil(b"blocked")
             if together:  # both signals arrive in one iteration of the worker's loop

@@ -85,6 +85,7 @@ class Slots:
                 await asyncio.sleep(RECLAIM_SECONDS)
                 if is_stopped():
                     return False
+            self._lent.discard(holder)
             return True
         finally:
             self._reclaiming -= 1

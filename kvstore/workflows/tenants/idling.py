@@ -88,7 +88,7 @@ class IdlingTenant(Tenant):
         """Returns once the membership is lost or has had no work for IDLE_SECONDS, but not before that time."""
         seconds = IDLE_SECONDS
         while seconds > 0:
-            if await membership.wait_lost(seconds):
+            if await membership.wait_lost(timer_seconds(seconds)):
                 self._visit_at = self._loop.time()  # its own runs may need to be recovered
                 return await self._abandon(membership)
             seconds = IDLE_SECONDS - membership.quiet_seconds
@@ -138,7 +138,7 @@ class IdlingTenant(Tenant):
             return min((self._work_at(item.key) for item in (*fronts, *held.items)), default=math.inf)
 
         times = await asyncio.gather(*map(in_partition, range(keys.PARTITIONS)))
-        ticks = await asyncio.gather(*(cron.next_tick(kv, since) for cron in self._settings.crons))
+        ticks = await asyncio.gather(*(cron.next_tick(kv, since // 1000) for cron in self._settings.crons))
         offset_ms = kv.time_corrections.last.offset_ms
         return min(*times, *(tick * 1000 + offset_ms for tick in ticks if tick is not None))
 
