@@ -10,7 +10,6 @@ import asyncio
 import logging
 from collections.abc import Callable, Mapping
 from contextlib import suppress
-from functools import partial
 
 import msgspec
 
@@ -208,7 +207,7 @@ class ArchiveAdmin:
             writes = [Put(0, RESTORING_KEY, msgspec.msgpack.encode(sorted(new)))] if new != old else []
             marks = {"restoring": closed, **({"restored_copy": True} if copy else {})}
             if closed or was_closed or copy:  # even if it is marked already, so that live nodes know when this returns
-                await self._policy.change(partial(policy_edits.set_marks, number=number, **marks), writes)
+                await self._policy.change(lambda policy: policy_edits.set_marks(policy, number, **marks), writes)
             elif writes:
                 await self._node.write_meta(writes[0])
 

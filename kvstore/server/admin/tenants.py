@@ -2,6 +2,7 @@
 
 from collections.abc import Callable, Iterator, Mapping
 from functools import partial
+from typing import cast
 
 from msgspec.structs import replace
 
@@ -126,10 +127,10 @@ class TenantAdmin:
         policy = await self._policy.change(edit)
         new = policy.tenants.get(number, Tenant())
         effects = [*restrictions(name, old, new), *_exceeded(name, old, new, self.reports.meters[number])]
-        answer: documents.KeyspaceLimits = {"name": name, "number": number, **_settings(new), **warned(effects)}
+        answer: dict[str, object] = {"name": name, "number": number, **_settings(new), **warned(effects)}
         if new.restored_copy:
             answer["restored_copy"] = True
-        return answer
+        return cast(documents.KeyspaceLimits, answer)
 
     def alarms(self, number: int) -> tuple[Alarm, ...]:
         return self.reports.tenants().get(number, Tenant()).alarms
