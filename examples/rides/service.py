@@ -10,10 +10,10 @@ from pydantic import validate_call
 
 from kvstore.client import Client, Transaction
 from kvstore.recipes import Message
-from kvstore.workflows import NotPublished, RunConflict, Worker, Workflows
+from kvstore.workflows import NotPublished, RunConflict, RunNotFound, Worker, Workflows
 
 from . import providers, records
-from .drivers import command
+from .drivers import Action, command
 from .records import Booking, Name, Notice, Refused, State, Trip
 from .trips import free_driver, ride
 
@@ -46,26 +46,21 @@ class City:
     @validate_call
     async def set_shift(self, driver: Name, *, on: bool, request: Name) -> bool:
         """Returns False during a trip. A repeated `request` gets its first answer, until the run's retention ends."""
-        action = "start_shift" if on else "end_shift"
+        action: Action = "start_shift" if on else "end_shift"
         run = await self.runs.start(command, driver, action, id=f"shift/{driver}/{request}")
         return await self.runs.result(run, timeout=ANSWER_SECONDS)
 
     async def book(self, booking: Booking) -> State:
         """Returns the trip's state, once it has a driver or has been cancelled."""
-
-        async def record(txn: Transaction) -> State:
-            if await txn.get(f"trips/{booking.id}") is None:
-                records.save(txn, booking, "requested", was=None)
-                await self.runs.start_in(txn, ride, booking, id=f"ride/{booking.id}")
-            trip = await records.load(txn, booking.id)
-            if trip.booking != booking:
-                raise Refused(f"{booking.id} is the id of another trip")
-            return trip.state
-
-        if await self.kv.transact(record) == "requested":
-            with suppress(NotPublished):  # the run has been rolled back
-                await self.runs.published(f"ride/{booking.id}", "underway", timeout=ANSWER_SECONDS)
-        return (await self.trip(booking.id)).state
+        if await self.kv.get(f"trips/{booking.id}") is None:  # the record outlives the run and its id
+            with suppress(RunConflict):  # another booking has this id, as the comparison below finds
+                await self.runs.start(ride, booking, id=f"ride/{booking.id}")
+        with suppress(NotPublished, RunNotFound):  # the run was rolled back, or its retention has ended
+            await self.runs.published(f"ride/{booking.id}", "underway", timeout=ANSWER_SECONDS)
+        trip = await self.trip(booking.id)
+        if trip.booking != booking:
+            raise Refused(f"{booking.id} is the id of another trip")
+        return trip.state
 
     async def end(self, id: str) -> None:
         """The record, its index, the totals, the signal, the driver's command and the notices commit together."""

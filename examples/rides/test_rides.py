@@ -9,6 +9,7 @@ from kvstore.workflows import RunCancelled, RunFailed, step
 from . import providers
 from .records import Booking, Refused
 from .service import City, serving
+from .trips import ride
 
 
 class Outside:
@@ -86,6 +87,7 @@ async def test_repeated_requests_make_one_trip(oslo, outside):
     assert await asyncio.gather(*(oslo.book(booking("t1")) for _ in range(3))) == ["underway"] * 3
     await asyncio.gather(*(oslo.end("t1") for _ in range(3)))
     await oslo.runs.result("ride/t1")
+    await oslo.runs.delete("ride/t1")  # as when its retention ends
     assert await oslo.book(booking("t1")) == "ended"
     with pytest.raises(Refused, match="another trip"):
         await oslo.book(booking("t1", cents=1))
@@ -94,6 +96,11 @@ async def test_repeated_requests_make_one_trip(oslo, outside):
     assert [await ids(oslo, state) for state in ("requested", "underway", "ended")] == [[], [], ["t1"]]
     ended = "t1 has ended, for 1250 cents"
     assert await outside.sent(3) == ["ada: dan is on the way", f"ada: {ended}", f"dan: {ended}"]
+
+
+async def test_of_two_bookings_with_one_id_one_is_refused(oslo):
+    answers = await asyncio.gather(*(oslo.book(booking("t1", cents=cents)) for cents in (1, 2)), return_exceptions=True)
+    assert sorted(map(str, answers)) == ["t1 is the id of another trip", "underway"]
 
 
 async def test_cities_share_nothing(kv, oslo, outside):
@@ -167,3 +174,10 @@ async def test_trips_are_listed_in_pages(oslo):
     assert await ids(oslo, "cancelled", limit=2) == ["t0", "t1"]
     assert await ids(oslo, "cancelled", limit=2, after="t1") == ["t2"]
     assert await ids(oslo, "cancelled", limit=2, after="t2") == []
+
+
+async def test_a_booking_that_is_cancelled_before_it_begins_leaves_no_trip(oslo, outside):
+    await oslo.runs.cancel(await oslo.runs.start(ride, booking("t1"), id="ride/t1", delay=3600))
+    with pytest.raises(Refused, match="there is no trip"):
+        await oslo.book(booking("t1"))
+    assert (await ids(oslo, "requested"), outside.payments) == ([], {})

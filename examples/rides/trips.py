@@ -15,9 +15,9 @@ LONGEST_TRIP = timedelta(hours=12)
 @workflow
 async def ride(booking: Booking) -> None:
     payment = f"{current().keyspace}/{booking.id}"  # all cities use one bank
-    # Both come before the calls that they undo, because a call that gets no answer may still have acted.
+    await request(booking)
     compensate(abandon, booking)
-    compensate(providers.refund, payment)
+    compensate(providers.refund, payment)  # before the hold, which may act even if it gets no answer
     await providers.hold(payment, booking.rider, booking.cents)
     if not await command(booking.driver, "take", booking.id):
         raise FailRun(f"{booking.driver} is not available")
@@ -25,6 +25,12 @@ async def ride(booking: Booking) -> None:
     await publish("underway", True)
     await wait_signal("ended", timeout=LONGEST_TRIP)
     await providers.capture(payment)
+
+
+@step(transactional=True)
+async def request(txn: Transaction, booking: Booking) -> None:
+    """The caller does not write this record: a run that is cancelled before it begins could not close it."""
+    records.save(txn, booking, "requested", was=None)
 
 
 @step(transactional=True)
