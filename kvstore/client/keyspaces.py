@@ -9,13 +9,12 @@ Invariant: nothing here keeps a `Client` alive, so one that is dropped without `
 
 import re
 import threading
-from collections.abc import Callable, Collection, Iterable
+from collections.abc import Callable
 from typing import Any
 from weakref import WeakValueDictionary
 
 from kvstore.base.errors import Invalid
 from kvstore.base.ids import NAME_PATTERN
-from kvstore.base.keyspace_patterns import WILDCARD, is_pattern, matches
 from kvstore.client.dispatch.runtime import Runtime
 from kvstore.client.dispatch.submitter import Submitter
 from kvstore.client.features.renewer import Renewer
@@ -30,32 +29,6 @@ def check_name(name: str) -> None:
         raise Invalid(
             f"a keyspace name must be a letter or digit, then up to 62 letters, digits or . _ -, not {name[:80]!r}"
         )
-
-
-def checked_selection(keyspaces: str | Iterable[str]) -> list[str]:
-    """The `keyspaces` argument of a worker or a consumer loop: a name or a pattern, or several."""
-    wanted = [keyspaces] if isinstance(keyspaces, str) else list(keyspaces)
-    if not wanted:
-        raise Invalid("keyspaces is empty: give a name or a pattern, or omit it for the client's own keyspace")
-    for one in wanted:
-        if not isinstance(one, str):
-            raise TypeError(f"a keyspace name must be a str, not {type(one).__name__}")
-        if one != WILDCARD and not _NAME.fullmatch(one.removesuffix(WILDCARD)):
-            raise Invalid(f"{one[:80]!r} is neither a keyspace's name nor a pattern, which is a prefix followed by *")
-    return list(dict.fromkeys(wanted))
-
-
-def selects(wanted: Iterable[str], name: str) -> bool:
-    return any(matches(one, name) for one in wanted)
-
-
-def unmatched(wanted: Iterable[str], found: Collection[str]) -> str:
-    """Names the first name or pattern that selects none of the keyspaces. Empty if there is none."""
-    for one in wanted:
-        if not any(matches(one, name) for name in found):
-            kind = "no keyspace that matches" if is_pattern(one) else "no keyspace"
-            return f"there is {kind} {one!r}, or the token has no grant on it"
-    return ""
 
 
 class KeyspaceState:

@@ -7,8 +7,7 @@ from typing import Any
 
 from prometheus_client import CollectorRegistry
 
-from kvstore.client import Client, SyncClient
-from kvstore.client.keyspaces import checked_selection
+from kvstore.client import Client, KeyspaceSelection, SyncClient
 from kvstore.queues.settings import checked_count, checked_seconds
 from kvstore.recipes.bridge import Resource
 from kvstore.recipes.consumer_metrics import ConsumerMetrics
@@ -39,7 +38,7 @@ class ConsumerLoop[C: Client | SyncClient](Resource[C]):
             raise TypeError(f"registry must be a CollectorRegistry of prometheus_client, not {registry!r:.60}")
         self._queue = queue
         self._source = source
-        self._keyspaces = None if keyspaces is None else checked_selection(keyspaces)
+        self._keyspaces = None if keyspaces is None else KeyspaceSelection(keyspaces)
         self._work = Work(
             handler=_checked_handler(handler),
             threads=None if _is_async(handler) else HandlerThreads(),

@@ -8,13 +8,12 @@ Invariant: an idle keyspace costs a watch for each partition, and no thread, lea
 """
 
 import asyncio
-from collections.abc import AsyncGenerator, Awaitable, Callable, Sequence
+from collections.abc import AsyncGenerator, Awaitable, Callable
 from contextlib import aclosing
 from functools import partial
 from typing import NamedTuple
 
-from kvstore.client import Client
-from kvstore.client.keyspaces import unmatched
+from kvstore.client import Client, KeyspaceSelection
 from kvstore.recipes.consumer_metrics import ConsumerMetrics
 from kvstore.recipes.retrier import Retrier
 from kvstore.recipes.slots import Slots, Source, Work, log
@@ -41,11 +40,11 @@ class TenantSlots:
         self._leaving: list[asyncio.Task[None]] = []
         self._following: asyncio.Task[None] | None = None
 
-    async def open(self, wanted: Sequence[str]) -> None:
+    async def open(self, keyspaces: KeyspaceSelection) -> None:
         """Raises only if it cannot learn which keyspaces exist. A keyspace that fails is retried in the background."""
-        changes = self._kv.follow_keyspaces(wanted)
+        changes = self._kv.follow_keyspaces(keyspaces.wanted)
         self._serve(numbers := await anext(changes))
-        if missing := unmatched(wanted, numbers):
+        if missing := keyspaces.unmatched(numbers):
             log.warning("%s; the consumer waits for that to change", missing)
         self._following = spawn(self._follow(changes))
 

@@ -11,8 +11,7 @@ from contextlib import aclosing, closing
 from dataclasses import dataclass, field
 from typing import Any, Literal, NamedTuple, cast
 
-from kvstore.client import Client, Item, KVError, NotFound
-from kvstore.client.keyspaces import unmatched
+from kvstore.client import Client, Item, KeyspaceSelection, KVError, NotFound
 from kvstore.runs import gates, queries, store, transitions
 from kvstore.runs.keys import RunKeys
 from kvstore.runs.records import FINISHED, Entry, Failure, Run, decode, try_decode, with_error
@@ -94,7 +93,10 @@ class _Listing(Checks):
 
 
 async def check_runs(
-    kv: Client, settings: Settings, keyspaces: list[str] | None, on_problem: Callable[[RunProblem], object] | None
+    kv: Client,
+    settings: Settings,
+    keyspaces: KeyspaceSelection | None,
+    on_problem: Callable[[RunProblem], object] | None,
 ) -> CheckReport:
     report, stuck = CheckReport(), Counter[Workflow[..., Any]]()
     with closing(Supervisor(1, settings.lease_ttl, WorkerMetrics())) as supervisor:
@@ -112,11 +114,11 @@ async def check_runs(
     return report
 
 
-async def _selected(kv: Client, keyspaces: list[str]) -> list[str]:
+async def _selected(kv: Client, keyspaces: KeyspaceSelection) -> list[str]:
     """A token without the grants sees no keyspace, and must not pass the check."""
-    async with aclosing(kv.follow_keyspaces(keyspaces)) as changes:
+    async with aclosing(kv.follow_keyspaces(keyspaces.wanted)) as changes:
         found = await anext(changes)
-    if missing := unmatched(keyspaces, found):
+    if missing := keyspaces.unmatched(found):
         raise NotFound(missing)
     return list(found)
 

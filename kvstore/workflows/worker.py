@@ -9,8 +9,7 @@ from typing import Any
 
 from prometheus_client import CollectorRegistry
 
-from kvstore.client import Client, SyncClient, TxnDone
-from kvstore.client.keyspaces import checked_selection, selects
+from kvstore.client import Client, KeyspaceSelection, SyncClient, TxnDone
 from kvstore.recipes.bridge import Resource, bridged
 from kvstore.runs.records import Run
 from kvstore.workflows import hooks
@@ -76,8 +75,8 @@ class Worker[C: Client | SyncClient](Resource[C]):
         if not 0 <= shutdown_timeout < math.inf:
             raise ValueError(f"shutdown_timeout must be finite and at least 0 seconds, not {shutdown_timeout!r}")
         catalog = _catalog(workflows)
-        self._keyspaces = None if keyspaces is None else checked_selection(keyspaces)
-        metrics = WorkerMetrics(catalog, kv.keyspace if self._keyspaces is None else _label(self._keyspaces))
+        self._keyspaces = None if keyspaces is None else KeyspaceSelection(keyspaces)
+        metrics = WorkerMetrics(catalog, kv.keyspace if self._keyspaces is None else str(self._keyspaces))
         served = {(one.name, one.version): one.origin for versions in catalog.values() for one in versions.values()}
         payloads = Payloads.of(converter, codec, Checks(checked_option(strict), served))
         for versions in catalog.values():
@@ -113,7 +112,7 @@ class Worker[C: Client | SyncClient](Resource[C]):
     @cached_property
     def runs(self) -> Workflows[C]:
         """A `Workflows` whose `start` executes the run in this worker, if it serves the workflow and has room."""
-        if self._keyspaces is not None and not selects(self._keyspaces, self._kv.keyspace):
+        if self._keyspaces is not None and self._kv.keyspace not in self._keyspaces:
             raise ValueError(
                 f"this worker does not serve its client's keyspace {self._kv.keyspace!r}: "
                 "use Workflows(kv.in_keyspace(name))"
@@ -182,11 +181,6 @@ class Worker[C: Client | SyncClient](Resource[C]):
 
     def _own_membership(self) -> Membership | None:
         return None if self._tenants is None else self._tenants.membership
-
-
-def _label(keyspaces: list[str]) -> str:
-    """For the series of all tenants together. It is never the name of one."""
-    return ",".join(keyspaces) + ("," if len(keyspaces) == 1 and not keyspaces[0].endswith("*") else "")
 
 
 def _catalog(workflows: Iterable[Workflow[..., Any]]) -> Catalog:

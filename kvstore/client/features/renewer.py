@@ -58,7 +58,8 @@ class Holding:
     @property
     def lost(self) -> bool:
         """Safe on any thread, and correct even while the event loop is blocked."""
-        if self._clock() >= self.expires:
+        now = self._clock()
+        if now >= self.sent + self.ttl * TRUSTED - self.step and now >= self.expires:  # the first test costs less
             self._expired = True
         return self._expired or self.ended.is_set() or self.process != process_key()
 

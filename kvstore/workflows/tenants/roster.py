@@ -5,12 +5,11 @@ Invariant: each tenant has a task of its own, so none waits for another. A name 
 """
 
 import asyncio
-from collections.abc import AsyncGenerator, Mapping, Sequence
+from collections.abc import AsyncGenerator, Mapping
 from contextlib import aclosing
 from typing import NamedTuple
 
-from kvstore.client import Client
-from kvstore.client.keyspaces import unmatched
+from kvstore.client import Client, KeyspaceSelection
 from kvstore.recipes.tasks import spawn, stop
 from kvstore.workflows import logs
 from kvstore.workflows.dispatching.membership import Membership
@@ -49,14 +48,14 @@ class Roster:
         one = self._served.get(self._kv.keyspace)
         return one.tenant.membership if one and one.tenant.kv is self._kv else None
 
-    async def open(self, wanted: Sequence[str]) -> None:
+    async def open(self, keyspaces: KeyspaceSelection) -> None:
         """Raises only if it cannot learn which keyspaces exist. A tenant that fails is retried in the background."""
-        changes = self._kv.follow_keyspaces(wanted)
+        changes = self._kv.follow_keyspaces(keyspaces.wanted)
         self._update(numbers := await anext(changes))
         self._following = spawn(self._follow(changes))
         self._settings.metrics.slots.set(self._settings.concurrency)
         log.info("worker is ready and serves %s in %d keyspaces", ", ".join(self._settings.catalog), len(numbers))
-        if missing := unmatched(wanted, numbers):
+        if missing := keyspaces.unmatched(numbers):
             log.warning("%s; the worker waits for that to change", missing)
 
     async def close(self, drain_seconds: float) -> None:
