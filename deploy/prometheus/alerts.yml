@@ -302,30 +302,38 @@ groups:
   # These need a scrape job for `kvstore worker --metrics-listen`, under any name but `kvstore`.
   - name: kvstore-workers
     rules:
-      # The second term sees events from before a new worker's first scrape. The third lasts while runs stay paused.
+      # The second term sees events from before a series' first scrape. The third lasts while runs stay paused.
       - alert: KvstoreRunsPaused
         expr: >-
-          sum by (job, workflow) (
+          sum by (job, keyspace, workflow) (
             increase(kvstore_worker_executions_total{outcome="paused"}[15m]) > 0
             or (kvstore_worker_executions_total{outcome="paused"} > 0
               unless last_over_time(kvstore_worker_executions_total{outcome="paused"}[1h] offset 15m))
           )
-          or max by (job, workflow) (max_over_time(kvstore_worker_paused_runs[5m])) > 0
+          or max by (job, keyspace, workflow) (max_over_time(kvstore_worker_paused_runs[5m])) > 0
         for: 0s
         labels: {severity: page}
         annotations:
-          summary: "Runs of {{ $labels.workflow }} were paused"
+          summary: "Runs of {{ $labels.workflow }}{{ with $labels.keyspace }} in keyspace {{ . }}{{ end }} were paused"
           description: "Their code has a bug, or their rollback is incomplete. They do not continue until they are retried."
           runbook: docs/runbooks/failing-runs.md
 
+      # A tenant's series begins with its first outcome, which `increase` misses. So a new series counts whole.
       - alert: KvstoreRunsFailing
         expr: >-
-          sum by (job, workflow) (increase(kvstore_worker_executions_total{outcome="failed"}[15m]))
-          / sum by (job, workflow) (increase(kvstore_worker_executions_total{outcome=~"completed|failed"}[15m])) > 0.1
+          sum by (job, keyspace, workflow) (
+            (kvstore_worker_executions_total{outcome="failed"}
+              unless last_over_time(kvstore_worker_executions_total{outcome="failed"}[1h] offset 15m))
+            or increase(kvstore_worker_executions_total{outcome="failed"}[15m])
+          ) / sum by (job, keyspace, workflow) (
+            (kvstore_worker_executions_total{outcome=~"completed|failed"}
+              unless last_over_time(kvstore_worker_executions_total{outcome=~"completed|failed"}[1h] offset 15m))
+            or increase(kvstore_worker_executions_total{outcome=~"completed|failed"}[15m])
+          ) > 0.1
         for: 5m
         labels: {severity: warn}
         annotations:
-          summary: "{{ $value | humanizePercentage }} of the runs of {{ $labels.workflow }} fail"
+          summary: "{{ $value | humanizePercentage }} of the runs of {{ $labels.workflow }}{{ with $labels.keyspace }} in keyspace {{ . }}{{ end }} fail"
           description: "The workers' logs have each run's exception."
           runbook: docs/runbooks/failing-runs.md
 
@@ -366,16 +374,17 @@ groups:
           description: "Their runs wait for them, even past a timeout. The worker's log and kvctl doctor name the runs."
           runbook: docs/runbooks/failing-runs.md
 
+      # A worker keeps a reserve for its other tenants: one takes no further slot once it holds over 0.9 * (slots - 1).
       - alert: KvstoreWorkersSaturated
         expr: >-
-          histogram_quantile(0.5, sum by (job, le) (rate(kvstore_worker_claim_delay_seconds_bucket[5m]))) > 30
-          or sum by (job) (kvstore_worker_running) / sum by (job) (kvstore_worker_slots) >= 1
-          or sum by (job) (kvstore_worker_steps_waiting_for_thread) > 0
+          histogram_quantile(0.5, sum by (job, keyspace, le) (rate(kvstore_worker_claim_delay_seconds_bucket[5m]))) > 30
+          or sum by (job, keyspace) (kvstore_worker_running) > 0.9 * sum by (job, keyspace) ((kvstore_worker_slots > 0) - 1)
+          or sum by (job, keyspace) (kvstore_worker_steps_waiting_for_thread) > 0
         for: 15m
         labels: {severity: warn}
         annotations:
-          summary: "Runs or steps are waiting for a free worker"
-          description: "Every slot is in use, steps wait for a thread, or most runs are claimed over 30 seconds late."
+          summary: "Runs or steps{{ with $labels.keyspace }} in keyspace {{ . }}{{ end }} are waiting for a free worker"
+          description: "Nine tenths of the slots are in use, steps wait for a thread, or most claims are over 30 seconds late."
           runbook: docs/runbooks/workers-behind.md
 
       - alert: KvstoreWorkerLeaseLost

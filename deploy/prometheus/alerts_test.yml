@@ -572,12 +572,79 @@ tests:
         eval_time: 15m
         exp_samples: []
 
+  - name: paused runs name their tenant, once however many workers count them
+    interval: 1m
+    input_series:
+      - {series: 'kvstore_worker_executions_total{job="workers",instance="w1",keyspace="t-*",workflow="a",outcome="paused"}', values: "0x30"}
+      - {series: 'kvstore_worker_executions_total{job="workers",instance="w1",keyspace="t-1",workflow="a",outcome="paused"}', values: "_x20 1x10"}
+      - {series: 'kvstore_worker_paused_runs{job="workers",instance="w1",keyspace="t-2",workflow="a"}', values: "2x30"}
+      - {series: 'kvstore_worker_paused_runs{job="workers",instance="w2",keyspace="t-2",workflow="a"}', values: "2x30"}
+      - {series: 'kvstore_worker_paused_runs{job="workers",instance="w1",keyspace="t-3",workflow="a"}', values: "0x30"}
+    alert_rule_test:
+      - alertname: KvstoreRunsPaused
+        eval_time: 10m
+        exp_alerts:
+          - exp_labels: {job: workers, keyspace: t-2, workflow: a, severity: page}
+            exp_annotations:
+              summary: Runs of a in keyspace t-2 were paused
+              description: Their code has a bug, or their rollback is incomplete. They do not continue until they are retried.
+              runbook: docs/runbooks/failing-runs.md
+    promql_expr_test:
+      - expr: count by (keyspace) (ALERTS{alertname="KvstoreRunsPaused",alertstate="firing"})
+        eval_time: 25m
+        exp_samples:
+          - {labels: '{keyspace="t-1"}', value: 1}
+          - {labels: '{keyspace="t-2"}', value: 1}
+
+  - name: a tenant's failures show beside a busier tenant, and from its first run on
+    interval: 1m
+    input_series:
+      - {series: 'kvstore_worker_executions_total{job="workers",instance="w1",keyspace="t-*",workflow="a",outcome="failed"}', values: "0x60"}
+      - {series: 'kvstore_worker_executions_total{job="workers",instance="w1",keyspace="t-*",workflow="a",outcome="completed"}', values: "0x60"}
+      - {series: 'kvstore_worker_executions_total{job="workers",instance="w1",keyspace="t-busy",workflow="a",outcome="completed"}', values: "0+1000x60"}
+      - {series: 'kvstore_worker_executions_total{job="workers",instance="w1",keyspace="t-busy",workflow="a",outcome="failed"}', values: "_x20 1x40"}
+      - {series: 'kvstore_worker_executions_total{job="workers",instance="w1",keyspace="t-small",workflow="a",outcome="completed"}', values: "0+1x60"}
+      - {series: 'kvstore_worker_executions_total{job="workers",instance="w1",keyspace="t-small",workflow="a",outcome="failed"}', values: "0+1x60"}
+      - {series: 'kvstore_worker_executions_total{job="workers",instance="w1",keyspace="t-new",workflow="a",outcome="failed"}', values: "_x20 3x40"}
+    promql_expr_test:
+      - expr: count by (keyspace) (ALERTS{alertname="KvstoreRunsFailing",alertstate="firing"})
+        eval_time: 30m
+        exp_samples:
+          - {labels: '{keyspace="t-new"}', value: 1}
+          - {labels: '{keyspace="t-small"}', value: 1}
+      - expr: count by (keyspace) (ALERTS{alertname="KvstoreRunsFailing",alertstate="firing"})
+        eval_time: 50m
+        exp_samples:
+          - {labels: '{keyspace="t-small"}', value: 1}
+
+  - name: one tenant holds all slots but the reserve, or has late claims beside a busier one
+    interval: 1m
+    input_series:
+      - {series: 'kvstore_worker_running{job="workers",instance="full",keyspace="full-*"}', values: "57x30"}
+      - {series: 'kvstore_worker_slots{job="workers",instance="full",keyspace="full-*"}', values: "64x30"}
+      - {series: 'kvstore_worker_running{job="workers",instance="well",keyspace="well-*"}', values: "56x30"}
+      - {series: 'kvstore_worker_slots{job="workers",instance="well",keyspace="well-*"}', values: "64x30"}
+      - {series: 'kvstore_worker_running{job="workers",instance="unregistered",keyspace="unregistered-*"}', values: "0x30"}
+      - {series: 'kvstore_worker_slots{job="workers",instance="unregistered",keyspace="unregistered-*"}', values: "0x30"}
+      - {series: 'kvstore_worker_claim_delay_seconds_bucket{job="workers",instance="w1",keyspace="t-busy",le="30.0"}', values: "0+1000x30"}
+      - {series: 'kvstore_worker_claim_delay_seconds_bucket{job="workers",instance="w1",keyspace="t-busy",le="300.0"}', values: "0+1000x30"}
+      - {series: 'kvstore_worker_claim_delay_seconds_bucket{job="workers",instance="w1",keyspace="t-busy",le="+Inf"}', values: "0+1000x30"}
+      - {series: 'kvstore_worker_claim_delay_seconds_bucket{job="workers",instance="w1",keyspace="t-late",le="30.0"}', values: "0+1x30"}
+      - {series: 'kvstore_worker_claim_delay_seconds_bucket{job="workers",instance="w1",keyspace="t-late",le="300.0"}', values: "0+5x30"}
+      - {series: 'kvstore_worker_claim_delay_seconds_bucket{job="workers",instance="w1",keyspace="t-late",le="+Inf"}', values: "0+5x30"}
+    promql_expr_test:
+      - expr: count by (keyspace) (ALERTS{alertname="KvstoreWorkersSaturated",alertstate="firing"})
+        eval_time: 20m
+        exp_samples:
+          - {labels: '{keyspace="full-*"}', value: 1}
+          - {labels: '{keyspace="t-late"}', value: 1}
+
   - name: workers lack slots or threads, or claim late
     interval: 1m
     input_series:
       - {series: 'kvstore_worker_running{job="full",instance="w1"}', values: "9x30"}
       - {series: 'kvstore_worker_slots{job="full",instance="w1"}', values: "9x30"}
-      - {series: 'kvstore_worker_running{job="well",instance="w1"}', values: "8x30"}
+      - {series: 'kvstore_worker_running{job="well",instance="w1"}', values: "7x30"}
       - {series: 'kvstore_worker_slots{job="well",instance="w1"}', values: "9x30"}
       - {series: 'kvstore_worker_steps_waiting_for_thread{job="threads",instance="w1"}', values: "2x30"}
       - {series: 'kvstore_worker_claim_delay_seconds_bucket{job="late",instance="w1",le="30.0"}', values: "0+1x30"}
