@@ -65,6 +65,7 @@ class Target:
 
     addresses: tuple[str, ...] = ()  # the endpoints as given, with or without a scheme
     keyspace: str = DEFAULT_KEYSPACE_NAME
+    has_keyspace: bool = False  # whether an option or the environment has chosen it
     output: str = "table"
     timeout: float | None = None
     token_file: str | None = None
@@ -162,6 +163,12 @@ def _set_endpoints(context: click.Context, _: click.Parameter, value: str | None
         target_of(context).addresses = parse_endpoints(value)
 
 
+def _set_keyspace(context: click.Context, _: click.Parameter, value: str | None) -> None:
+    if value is not None:
+        target = target_of(context)
+        target.keyspace, target.has_keyspace = value, True
+
+
 def _set(name: str) -> Callable[[click.Context, click.Parameter, Any], None]:
     def store(context: click.Context, _: click.Parameter, value: Any) -> None:
         if value is not None:
@@ -199,7 +206,7 @@ def target_options[FC: Callable[..., Any] | click.Command](
             "--keyspace",
             metavar="NAME",
             envvar="KVCTL_KEYSPACE" if outermost else None,
-            callback=_set("keyspace"),
+            callback=_set_keyspace,
             expose_value=False,
             help="Keyspace to use. [default: default]",
         ),

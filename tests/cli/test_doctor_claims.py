@@ -71,12 +71,11 @@ def test_a_check_with_partial_input_is_skipped():
         return [(one.checks[0], one.accepted) for one in found.skipped]
 
     whole = Backlog(Counter(), True, Counter(), Counter(), [], frozenset(), True)
-    assert skipped(backlog=whole, keyspaces=[row("default", 0), row("k8s", 0, kind="etcd")]) == []
+    assert skipped(backlogs={"default": whole}) == []
     assert skipped(meta=None) == [("no_quorum", False)]
     assert skipped(led={}) == [("lagging", False)]
-    assert skipped(backlog=whole._replace(all_paused=False)) == [("runs_paused", False)]
-    assert skipped(backlog=whole._replace(all_queues=False)) == [("runs_unserved", False)]
-    assert skipped(keyspaces=[row("shop", 0)]) == [("runs_paused", True)]
+    assert skipped(backlogs={"default": whole._replace(all_paused=False)}) == [("runs_paused", False)]
+    assert skipped(backlogs={"default": whole._replace(all_queues=False)}) == [("runs_unserved", False)]
 
 
 def test_keys_without_a_route_are_not_called_available():

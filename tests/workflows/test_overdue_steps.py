@@ -49,7 +49,7 @@ def test_a_step_that_hangs_is_reported_until_it_is_given_up(hanging, awaited, ca
     async def main(cluster):
         async def findings():
             gathered = evidence()
-            gathered.backlog = await backlog.survey(kv)
+            gathered.backlogs["default"] = await backlog.survey(kv)
             gathered.observed.beat = {**gathered.observed.beat, "at_ms": kv.time() * 1000}
             return {one.check: one for one in diagnose(gathered)}
 

@@ -35,6 +35,8 @@ from kvstore.cli.target import Target, kvctl_command
 from kvstore.remote import failure
 
 MARKS = {BAD: ("✗", "red"), WARNING: ("!", "yellow"), REMARK: ("·", "blue")}
+ALIKE_SHOWN_MAX = 3  # keyspaces whose findings of one kind are each shown in full
+ALIKE_NAMED_MAX = 20
 
 
 @click.command(epilog="\b\nExamples:\n  kvctl doctor\n  kvctl doctor -o json | jq '.[] | select(.level == \"bad\")'")
@@ -45,8 +47,9 @@ async def doctor(target: Target, allow_skipped: bool) -> None:
 
     Shows the cluster's verdict, and checks every condition that has a node alert or refuses requests: quorums,
     replicas, full or damaged disks, clocks, overload, certificates, credentials, archives and the keyspaces' limits. It
-    also looks for paused and overdue workflow runs in the selected keyspace. Exits with 0 if the cluster is healthy
-    and every check ran and found no problem, or else 1. Remarks, such as missing protections, do not change that.
+    also looks for paused and overdue workflow runs in every keyspace whose runs the caller may read; --keyspace narrows
+    that to a name, or a pattern such as 'tenant-*'. Exits with 0 if the cluster is healthy and every check ran and
+    found no problem, or else 1. Remarks, such as missing protections, do not change that.
     """
     evidence = await gather(target)
     if allow_skipped:
@@ -100,11 +103,7 @@ def diagnose(evidence: Evidence) -> list[Finding]:
         doctor_recent.counted_events,
         doctor_recent.leader_changes,
         doctor_recent.restarts,
-        doctor_workflows.paused_runs,
-        doctor_workflows.stopping_runs,
-        doctor_workflows.pending_runs,
-        doctor_workflows.limited_runs,
-        doctor_workflows.late_schedules,
+        doctor_workflows.runs,
         doctor_setup.placement_driver,
         doctor_capacity.key_groups,
         doctor_setup.shared_hosts,
@@ -143,12 +142,14 @@ def _skipped(evidence: Evidence) -> Iterator[Finding]:
         nodes.setdefault(replace(one, node=""), []).extend([one.node] if one.node else ())
     for cause, names in sorted(nodes.items(), key=lambda item: (item[0].checks, item[0].why)):
         where = f" on {', '.join(sorted(names))}" if names else ""
+        where += f" in keyspace {cause.keyspace}" if cause.keyspace else ""
         yield Finding(
             check="skipped",
             level=REMARK if cause.accepted else WARNING,
             what=f"not checked{where}: {', '.join(cause.checks)}",
             why=cause.why,
             next=[cause.remedy],
+            keyspace=cause.keyspace,
         )
 
 
@@ -162,15 +163,32 @@ def _show(evidence: Evidence, findings: Sequence[Finding]) -> None:
     click.echo(f"{nodes}, {shards}, seen from {observed.endpoint}")
     if observed.verdict and not observed.verdict["reasons"]:
         click.echo(observed.verdict["text"])
-    for finding in sorted(findings, key=lambda one: one.check != "verdict"):
+    for finding, others in _folded(sorted(findings, key=lambda one: one.check != "verdict")):
         mark, colour = MARKS[finding.level]
         click.echo()
         click.echo(f"{click.style(mark, fg=colour, bold=True)} {click.style(finding.what, bold=finding.level == BAD)}")
         click.echo(indent(finding.why, "  "))
         for step in finding.next:
             click.echo(click.style("  → ", fg="cyan") + step)
+        if others:
+            more = f" and {len(others) - ALIKE_NAMED_MAX:,} more" if len(others) > ALIKE_NAMED_MAX else ""
+            names = ", ".join(others[:ALIKE_NAMED_MAX]) + more
+            click.echo(f"  likewise in {counted(len(others), 'other keyspace')}, which -o json describes: {names}")
     click.echo()
     click.echo(summary(findings))
+
+
+def _folded(findings: Sequence[Finding]) -> Iterator[tuple[Finding, list[str]]]:
+    """Where many keyspaces have one check and remedy, yields only the first finding, with the other keyspaces."""
+    groups: dict[object, list[Finding]] = {}
+    for place, one in enumerate(findings):
+        remedy = tuple(word for step in one.next for word in step.split() if word != one.keyspace)
+        groups.setdefault((one.check, one.level, remedy) if one.keyspace else place, []).append(one)
+    for group in groups.values():
+        if len(group) > ALIKE_SHOWN_MAX:
+            yield group[0], [one.keyspace for one in group[1:] if one.keyspace]
+        else:
+            yield from ((one, []) for one in group)
 
 
 def summary(findings: Sequence[Finding]) -> str:

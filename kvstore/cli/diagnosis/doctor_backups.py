@@ -131,4 +131,5 @@ def unfinished_restores(evidence: Evidence) -> Iterator[Finding]:
                     "unless it is still running, repeat the kvctl restore or import command",
                     f"to open the keyspace as it is: kvctl keyspaces end-restore {name}",
                 ],
+                keyspace=name,
             )
