@@ -39,6 +39,7 @@ SCRIPTS = (
     "run_timeline.js",
     "run_actions.js",
     "run_streams.js",
+    "run_search.js",
     "schedules.js",
     "page.js",
 )

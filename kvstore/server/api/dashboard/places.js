@@ -9,8 +9,12 @@ function goTo(address, { replace = false } = {}) {
   openView();
 }
 
+/* tenant-2 comes before tenant-10. */
+const NAME_ORDER = new Intl.Collator("en", { numeric: true });
+const inNameOrder = (names) => [...names].sort(NAME_ORDER.compare);
+
 function showKeyspaces(menu, known, keyspace) {
-  const names = [...new Set([...known, keyspace])].filter(Boolean);
+  const names = inNameOrder(new Set([...known, keyspace])).filter(Boolean);
   fill(menu, JSON.stringify(names), () => names.map((name) => el("option", { value: name }, name)));
   if (menu.value !== keyspace) menu.value = keyspace;
 }
