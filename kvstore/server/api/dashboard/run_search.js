@@ -2,7 +2,7 @@
    because a list by status would read every run.
    Invariant: a keyspace that was not searched to the end is named, and never counted as having none. */
 const SEARCHES_AT_ONCE = 4; // a browser opens six connections to a node, and the page needs two
-const SEARCH_KEYSPACE_MS = 5_000, SEARCH_MS = 120_000, RUN_PARTITIONS = 16;
+const SEARCH_KEYSPACE_MS = 5_000, SEARCH_MS = 300_000, RUN_PARTITIONS = 16;
 /* `found` maps a keyspace to the id of one paused run, and `unread` maps one to the reason. */
 const pausedSearch = { stop: null, total: 0, done: 0, found: new Map(), unread: new Map(), at: 0 };
 const partitionKey = (partition) => `workflows/${String(partition).padStart(2, "0")}/`;
