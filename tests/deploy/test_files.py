@@ -109,7 +109,7 @@ def test_the_counters_of_the_worker_rules_start_at_zero() -> None:
     assert counters
     for name, outcome in counters:
         labels = {"workflow": "job", "outcome": outcome} if outcome else {"workflow": "job"}
-        assert 0 in (sample(name, labels), sample(name)), name
+        assert 0 in (sample(name, {"keyspace": "default", **labels}), sample(name, {"keyspace": "default"})), name
 
 
 # -- dashboards --------------------------------------------------------------------------------------------------------
