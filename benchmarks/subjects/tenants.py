@@ -6,8 +6,7 @@ import sys
 import time
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
-
-import psutil
+from pathlib import Path
 
 from benchmarks import clusters
 from benchmarks.apps.tenant_flows import NAMES
@@ -36,7 +35,7 @@ async def measure(run: Run) -> list[Table]:
 
 
 @asynccontextmanager
-async def _worker(endpoints: list[str]) -> AsyncIterator[psutil.Process]:
+async def _worker(endpoints: list[str]) -> AsyncIterator[int]:
     process = await asyncio.create_subprocess_exec(
         *(sys.executable, "-c", "from kvstore.cli.main import kvstore; kvstore()", "worker"),
         *("benchmarks.apps.tenant_flows", "--keyspace=tenant-*", f"--endpoints={','.join(endpoints)}"),
@@ -44,14 +43,21 @@ async def _worker(endpoints: list[str]) -> AsyncIterator[psutil.Process]:
         cwd=ROOT,
     )
     try:
-        yield psutil.Process(process.pid)
+        yield process.pid
     finally:
         process.terminate()
         await process.wait()
 
 
-def _family(worker: psutil.Process) -> list[int]:
-    return [worker.pid, *(child.pid for child in worker.children())]
+def _family(worker: int) -> list[int]:
+    return [
+        worker,
+        *(
+            int(one)
+            for task in Path(f"/proc/{worker}/task").iterdir()
+            for one in (task / "children").read_text().split()
+        ),
+    ]
 
 
 async def _execute(kv: Client, name: str, seconds: float, records: bool = False) -> float:
@@ -61,7 +67,7 @@ async def _execute(kv: Client, name: str, seconds: float, records: bool = False)
     return began
 
 
-async def _all_active(table: Table, tenants: list[Client], worker: psutil.Process) -> None:
+async def _all_active(table: Table, tenants: list[Client], worker: int) -> None:
     """Each tenant executes each workflow, with a plain step that uses the store."""
     for name in NAMES:
         await asyncio.gather(*(_execute(one, name, 0, records=True) for one in tenants))
@@ -71,7 +77,7 @@ async def _all_active(table: Table, tenants: list[Client], worker: psutil.Proces
     table.add(f"Memory with {len(tenants)} active tenants, its child included", f"{memory:.0f} MiB")
 
 
-async def _all_idle(run: Run, table: Table, tenants: list[Client], worker: psutil.Process) -> None:
+async def _all_idle(run: Run, table: Table, tenants: list[Client], worker: int) -> None:
     while any(await asyncio.gather(*map(queries.workers, tenants))):  # noqa: ASYNC110
         await asyncio.sleep(5)
     seconds, before = run.size(30, 1), cpu_seconds(_family(worker))
