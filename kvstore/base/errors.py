@@ -392,6 +392,7 @@ class CorruptAlarm(DiskFull):
 
 class KeyspaceSuspended(Forbidden):
     reason = "keyspace_suspended"
+    keyspace: str | None = None  # of the refused request; set by the client
 
 
 ERRORS: Mapping[Code, type[KVError]] = {

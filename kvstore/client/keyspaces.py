@@ -4,22 +4,25 @@ Invariant: a name has one state until its keyspace is deleted or its grant remov
            while the clients that hold the old one stay with the old keyspace.
 Invariant: a state lives while a client holds it, or while its dispatcher is attached to the connections. So there are
            no more unused states than keyspaces, however many names are tried.
+Invariant: work for a tenant never reaches a later keyspace of that name, through any client.
 Invariant: nothing here keeps a `Client` alive, so one that is dropped without `close` is finalized at once.
 """
 
 import re
 import threading
 from collections.abc import Callable
+from contextvars import ContextVar
 from typing import Any
 from weakref import WeakValueDictionary
 
-from kvstore.base.errors import Invalid
+from kvstore.base.errors import Invalid, NotFound
 from kvstore.base.ids import NAME_PATTERN
 from kvstore.client.dispatch.runtime import Runtime
 from kvstore.client.dispatch.submitter import Submitter
 from kvstore.client.features.renewer import Renewer
 
 _NAME = re.compile(NAME_PATTERN)
+WORKING_FOR: ContextVar[Runtime | None] = ContextVar("the tenant of a step or handler", default=None)
 
 
 def check_name(name: str) -> None:
@@ -52,9 +55,11 @@ class Keyspaces:
         self._lock = threading.RLock()  # a signal handler may call in too
 
     def state(self, name: str) -> KeyspaceState:
-        """Raises RuntimeError if the client cannot be used, and Invalid for a malformed name."""
+        """Raises RuntimeError if the client cannot be used, Invalid for a malformed name, and NotFound."""
         runtime = self.first.runtime
         runtime.require_open()
+        if (tenant := WORKING_FOR.get()) and tenant.keyspace == name and tenant.dispatcher.has_lost_keyspace:
+            raise NotFound(f"keyspace {name!r}, which this work belongs to, was deleted or is no longer granted")
         if (state := self._current(name)) is not None:
             return state
         check_name(name)

@@ -105,6 +105,16 @@ def check_may_write(kv: Client) -> None:
     kv._writer()
 
 
+def work_for(kv: Client) -> None:
+    """Call this in a tenant's own task. Its handlers and steps then cannot reach a later keyspace of the same name."""
+    kv._work_for_keyspace()
+
+
+async def wait_for_correction(kv: Client, known: int) -> None:
+    """Until the last of `time_corrections` has another stamp than `known`."""
+    await kv._wait_for_correction(known)
+
+
 async def probe_room(kv: Client, refusal: DiskFull, key: bytes) -> None:
     """Raise what the refused write would get now, without making it."""
     await kv._probe_room(refusal, key)

@@ -27,7 +27,7 @@ class ConsumerLoop[C: Client | SyncClient](Resource[C]):
         queue: str,
         source: Callable[[Client], Awaitable[Source]],
         handler: Handler,
-        concurrency: int,
+        concurrency: int | None,
         shutdown_timeout: float,
         timeout: float | None = None,
         registry: CollectorRegistry | None = None,
@@ -42,7 +42,7 @@ class ConsumerLoop[C: Client | SyncClient](Resource[C]):
         self._work = Work(
             handler=_checked_handler(handler),
             threads=None if _is_async(handler) else HandlerThreads(),
-            concurrency=checked_count("concurrency", concurrency, CONCURRENCY_MAX),
+            concurrency=None if concurrency is None else checked_count("concurrency", concurrency, CONCURRENCY_MAX),
             shutdown_timeout=checked_seconds("shutdown_timeout", shutdown_timeout),
             timeout=None if timeout is None else checked_seconds("timeout", timeout, 0.001),
             registry=registry or CollectorRegistry(),
@@ -58,7 +58,7 @@ class ConsumerLoop[C: Client | SyncClient](Resource[C]):
             if self._keyspaces is None:
                 source = await self._source(kv)
                 metrics = ConsumerMetrics(work.registry, kv.keyspace, self._queue)
-                self._slots = Slots(kv, source, work, metrics, work.concurrency)
+                self._slots = Slots(kv, source, work, metrics, work.concurrency or 1)
             else:
                 await (tenants := TenantSlots(kv, self._queue, self._source, work)).open(self._keyspaces)
                 self._slots = tenants

@@ -5,6 +5,7 @@ into dead letters and failed runs, which frees nothing. Repeating them would rep
 keeps its claim, and a transaction that writes nothing asks for it whether there is room.
 
 The keyspace's rate limit is no failure of the work either. Nothing can ask about that, so the work only pauses.
+Nor is the keyspace's suspension, whose end any read shows.
 """
 
 import asyncio
@@ -19,7 +20,7 @@ THROTTLED_SECONDS = 10.0  # on average; the pause leaves the rate to the attempt
 STOP_SECONDS = 0.25  # between two looks at whether the wait is still wanted
 
 
-Refusal = DiskFull | RateLimited
+Refusal = DiskFull | RateLimited | KeyspaceSuspended
 
 
 def any_refusal_in(error: BaseException | None) -> Refusal | None:
@@ -57,7 +58,7 @@ async def _probe(kv: Client, refusal: Refusal, key: bytes) -> bool:
     while True:
         await asyncio.sleep(PROBE_SECONDS * kv.random.uniform(0.5, 1.5))
         try:
-            await probe_room(kv, refusal, key)
+            await (probe_room(kv, refusal, key) if isinstance(refusal, DiskFull) else kv.get(key))
         except KVError as error:
             if not error.is_final or isinstance(error, KeyspaceSuspended | SessionExpired):
                 continue

@@ -31,8 +31,8 @@ class _PrefixView[C: Client | SyncClient](View[C, dict[bytes, bytes]]):
         self._new_copy = partial(PrefixCopy, bytes_max)
         self._copy = self._new_copy()
 
-    async def _follow(self, kv: Client) -> None:
-        await keep(kv, self._new_copy, self._update, prefix=self._prefix, timeout=None, whole_commits=True)
+    async def _follow(self, kv: Client, timeout: float | None) -> None:
+        await keep(kv, self._new_copy, self._update, prefix=self._prefix, timeout=timeout, whole_commits=True)
 
     def _latest(self) -> dict[bytes, bytes]:
         if self._opened_by not in (None, os.getpid()):  # nothing updates the copy here, and its lock may be taken
@@ -43,6 +43,5 @@ class _PrefixView[C: Client | SyncClient](View[C, dict[bytes, bytes]]):
         changed = copy.commit()
         if copy is not self._copy:  # a new listing is complete
             changed, self._copy = not self._version or copy.values != self._copy.values, copy
-        if changed:
-            self._advance()
+        self._report(changed=changed)
         return False

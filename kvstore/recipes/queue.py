@@ -78,7 +78,7 @@ class Queue[C: Client | SyncClient](Recipe[C]):
         self,
         handler: Handler,
         *,
-        concurrency: int = 1,
+        concurrency: int | None = None,
         shutdown_timeout: float = 20,
         timeout: float | None = None,
         registry: CollectorRegistry | None = None,
@@ -91,7 +91,8 @@ class Queue[C: Client | SyncClient](Recipe[C]):
         finish. The loop adds its metrics to a Prometheus `registry`.
 
         With `keyspaces`, which are names or patterns such as "tenant-*", it serves the queue of this name in each of
-        them, in place of the client's own. They take turns for `concurrency`.
+        them, in place of the client's own. They take turns for `concurrency`. By default, each keyspace has one handler
+        at a time, and all together have 100.
         """
         source = self._source if keyspaces is None else self._tenant_source
         name = self._control.name.decode(errors="replace")

@@ -59,7 +59,7 @@ class Work:
 
     handler: Handler
     threads: HandlerThreads | None  # None for an async handler
-    concurrency: int
+    concurrency: int | None  # None: one handler in each keyspace
     shutdown_timeout: float
     timeout: float | None
     registry: CollectorRegistry
@@ -91,7 +91,7 @@ class Slots:
         self._tasks = [spawn(self._serve(0))]
         metrics.slots.inc(count)
 
-    async def close(self) -> None:
+    async def close(self, *, at_once: bool = False) -> None:
         """A cancellation skips the rest of the shutdown timeout."""
         self._closing = True
         self._metrics.slots.dec(self._count)
@@ -99,7 +99,7 @@ class Slots:
             if slot not in self._busy:
                 task.cancel()
         try:
-            await asyncio.wait(self._tasks, timeout=self._shutdown_timeout)
+            await asyncio.wait(self._tasks, timeout=0 if at_once else self._shutdown_timeout)
         finally:
             self._expired.set_result(None)
             undone = asyncio.ensure_future(self._source.undone())

@@ -14,13 +14,14 @@ from functools import partial
 from typing import NamedTuple
 
 from kvstore.client import Client, KeyspaceSelection
+from kvstore.recipes.bridge import work_for
 from kvstore.recipes.consumer_metrics import ConsumerMetrics
 from kvstore.recipes.retrier import Retrier
 from kvstore.recipes.slots import Slots, Source, Work, log
 from kvstore.recipes.tasks import spawn, stop
-from kvstore.recipes.turns import Turns
+from kvstore.recipes.turns import Turns, most_for_one
 
-RESERVE_DIVISOR = 10  # one keyspace leaves this part of the turns free
+HANDLERS_DEFAULT = 100  # for all keyspaces together, if each has one
 
 
 class _Tenant(NamedTuple):
@@ -35,7 +36,8 @@ class TenantSlots:
         self._queue = queue
         self._source = source
         self._work = work
-        self._turns = Turns(work.concurrency)
+        self._turns = Turns(work.concurrency or HANDLERS_DEFAULT)
+        self._count = most_for_one(work.concurrency or 1)
         self._tenants: dict[str, _Tenant] = {}
         self._leaving: list[asyncio.Task[None]] = []
         self._following: asyncio.Task[None] | None = None
@@ -74,19 +76,19 @@ class TenantSlots:
                 self._tenants[name] = _Tenant(number, metrics, spawn(self._join(name, metrics)))
 
     async def _join(self, name: str, metrics: ConsumerMetrics) -> Slots:
-        kv, count = self._kv.in_keyspace(name), self._work.concurrency
+        work_for(kv := self._kv.in_keyspace(name))
         retrier = Retrier(kv, log, metrics.errors.inc)
         source = await retrier.until_done(f"open queue {self._queue!r} in keyspace {name!r}", partial(self._source, kv))
-        return Slots(kv, source, self._work, metrics, count - count // RESERVE_DIVISOR, self._turns)
+        return Slots(kv, source, self._work, metrics, self._count, self._turns)
 
     async def _leave(self, name: str, tenant: _Tenant) -> None:
-        await _close(tenant)
+        await _close(tenant, is_gone=True)
         if name not in self._tenants:
             tenant.metrics.remove_if_unused()
 
 
-async def _close(tenant: _Tenant) -> None:
+async def _close(tenant: _Tenant, *, is_gone: bool = False) -> None:
     if tenant.opening.done():
-        await tenant.opening.result().close()
+        await tenant.opening.result().close(at_once=is_gone)
     else:
         await stop(tenant.opening)

@@ -1,16 +1,29 @@
-"""Divides a consumer loop's `concurrency` among keyspaces.
+"""Divides a consumer loop's `concurrency` among keyspaces. Workers divide their slots and threads by the same rule.
 
 Invariant: a free place goes to the waiting keyspace that holds fewest, and among equals to the one that has waited
            longest since its last turn.
+Invariant: the last tenth goes only to keyspaces that hold none, so a few whose work hangs stop no other.
 """
 
 import asyncio
+import math
 from collections import Counter, deque
+
+RESERVE_DIVISOR = 10
+
+
+def may_take(size: int, free: int, held: int) -> bool:
+    """Whether a keyspace that holds `held` of `size` places may take one of those that are free."""
+    return (free - 1) * RESERVE_DIVISOR >= size if held else free > 0
+
+
+def most_for_one(size: int) -> int:
+    return max(1, size - math.ceil(size / RESERVE_DIVISOR))
 
 
 class Turns:
     def __init__(self, count: int) -> None:
-        self._free = count
+        self._size = self._free = count
         self._held = Counter[str]()
         self._waiting: dict[str, deque[asyncio.Future[None]]] = {}  # no queue is empty
 
@@ -33,8 +46,10 @@ class Turns:
         self._grant()
 
     def _grant(self) -> None:
-        while self._free and self._waiting:
+        while self._waiting:
             keyspace = min(self._waiting, key=self._held.__getitem__)
+            if not may_take(self._size, self._free, self._held[keyspace]):
+                return
             waiters = self._waiting.pop(keyspace)
             if not (granted := waiters.popleft()).cancelled():
                 self._free -= 1

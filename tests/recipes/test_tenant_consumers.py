@@ -112,7 +112,7 @@ async def test_a_message_that_waits_for_its_turn_is_not_claimed(kv):
 
     for name in ("t-a", "t-b"):
         await fill(kv, name, 1)
-    async with Queue(kv, "q").consume(handle, keyspaces="t-*", shutdown_timeout=0) as loop:
+    async with Queue(kv, "q").consume(handle, keyspaces="t-*", concurrency=1, shutdown_timeout=0) as loop:
         await until(lambda: began and loop._slots._turns._waiting)
     assert [(await queue_of(kv, name).claim(0)).attempt for name in ("t-a", "t-b")] == [1, 1]
     assert len(began) == 1
@@ -135,7 +135,7 @@ async def test_a_tenant_in_trouble_stops_no_other_and_recovers(cluster, kv, trou
         handled.append(message.keyspace)
 
     await fill(kv, "t-a", 3)
-    async with Queue(kv, "q").consume(handle, keyspaces="t-*", registry=registry):
+    async with Queue(kv, "q").consume(handle, keyspaces="t-*", concurrency=1, registry=registry):
         await until(lambda: sample(registry, "errors_total" if trouble == "suspended" else "waiting_for_room", "t-a"))
         await fill(kv, "t-b", 3)
         await until(lambda: handled.count("t-b") == 3)
@@ -150,7 +150,7 @@ async def test_a_forbidden_tenant_is_reported_and_stops_no_other(cluster, kv, ca
     await fill(kv, "t-b", 1)
     async with (
         cluster.client(token=token, keyspace="t-b") as app,
-        Queue(app, "q").consume(handled.append, keyspaces="t-*"),
+        Queue(app, "q").consume(handled.append, keyspaces="t-*", concurrency=1),
     ):
         await until(lambda: handled and "cannot open queue 'q' in keyspace 't-a'" in caplog.text)
 
@@ -210,11 +210,11 @@ async def test_a_free_turn_goes_to_the_keyspace_that_holds_fewest():
         order.append(keyspace)
 
     waiting = [asyncio.create_task(take(keyspace)) for keyspace in "aaaaabbc"]
-    for keyspace in "aaabc":
+    for keyspace in "aabcba":
         await asyncio.sleep(0)
         turns.release(keyspace)
     await asyncio.gather(*waiting)
-    assert "".join(order) == "aaabcaba"
+    assert "".join(order) == "aabcabaa"
 
 
 async def test_cancellations_lose_no_turn():

@@ -57,6 +57,14 @@ async def test_busy_tenants_end_up_with_equal_shares_and_leave_room_for_another(
     assert newcomer.tasks
 
 
+async def test_ten_tenants_whose_work_hangs_leave_a_slot_to_another():
+    slots, tenants = Slots(100, shared=True), []
+    for number in range(11):
+        tenants.append(Backlog(slots, str(number)))
+        await asyncio.sleep(0)
+    assert [len(one.tasks) for one in tenants] == [90] + [1] * 10
+
+
 async def test_one_slot_goes_round_all_tenants():
     slots, order = Slots(1, shared=True), []
     tenants = [Backlog(slots, name) for name in "abc"]

@@ -2,6 +2,7 @@
 
 import asyncio
 import ctypes
+import threading
 from collections import Counter
 
 import aiohttp
@@ -11,7 +12,8 @@ from click.testing import CliRunner
 from prometheus_client import CollectorRegistry, generate_latest
 
 from kvstore.cli.main import kvstore
-from kvstore.client import Client, Invalid, NotFound, SyncClient
+from kvstore.client import Client, Invalid, KeyspaceSuspended, NotFound, SyncClient
+from kvstore.recipes import Queue, observe
 from kvstore.runs import queries
 from kvstore.testing import LocalCluster, ProcessCluster, ThreadedCluster
 from kvstore.workflows import Worker, Workflows, current, step, wait_signal, workflow
@@ -113,6 +115,105 @@ async def test_a_suspended_tenant_stops_no_other_and_is_no_error(cluster, kv, ca
         assert (report.ok, report.keyspaces, list(report.unread)) == (False, ["t-b"], ["t-a"])
         await rest(cluster, "PATCH", "/v1/keyspaces/t-a", suspended=False)
         assert await runs_of(kv, "t-a").result("r", timeout=60) == "t-a"
+
+
+@pytest.mark.parametrize("call", ["put", "get", "put_many", "count", "transact"])
+async def test_a_suspension_uses_up_no_attempt(cluster, kv, call, monkeypatch):
+    monkeypatch.setattr("kvstore.recipes.no_room.PROBE_SECONDS", 0.02)
+    arguments = {"put": ["k", ""], "get": ["k"], "put_many": [{"k": ""}], "transact": [lambda txn: txn.put("k", "")]}
+    suspended = asyncio.Event()
+
+    @step(retries=0)
+    async def once():
+        if not suspended.is_set():
+            await rest(cluster, "PATCH", "/v1/keyspaces/t-a", suspended=True)
+            suspended.set()
+            while True:
+                await getattr(current().kv, call)(*arguments.get(call, []))
+
+    @workflow
+    async def interrupted():
+        await once()
+
+    await runs_of(kv, "t-a").start(interrupted, id="r")
+    async with Worker(kv, [interrupted], keyspaces="t-*") as worker:
+        await until(lambda: metric(worker, "steps_waiting_for_room", keyspace="t-*"))
+        await rest(cluster, "PATCH", "/v1/keyspaces/t-a", suspended=False)
+        await until(
+            lambda: metric(worker, "executions_total", keyspace="t-a", workflow="interrupted", outcome="completed")
+        )
+
+
+@pytest.mark.parametrize("kind", ["step", "handler"])
+async def test_the_work_of_a_deleted_tenant_cannot_reach_the_next_of_its_name(cluster, kv, kind):
+    began, proceed, errors = threading.Event(), threading.Event(), []
+
+    def leak(keyspace):
+        began.set()
+        proceed.wait()
+        try:
+            blocking.in_keyspace(keyspace).put("secret", "")
+            errors.append(None)
+        except NotFound as error:
+            errors.append(error)
+
+    @step
+    def leaking():
+        leak(current().keyspace)
+
+    @workflow
+    async def flow():
+        await leaking()
+
+    if kind == "step":
+        await runs_of(kv, "t-a").start(flow)
+        serving = Worker(kv, [flow], keyspaces="t-*")
+    else:
+        await Queue(kv.in_keyspace("t-a"), "q").enqueue("")
+        serving = Queue(kv, "q").consume(lambda message: leak(message.keyspace), keyspaces="t-*")
+    with SyncClient(cluster.endpoints, token=ROOT, timeout=30) as blocking:
+        async with serving:
+            try:
+                await until(began.is_set)
+                await rest(cluster, "DELETE", "/v1/keyspaces/t-a")
+                successor = await kv.create_keyspace("t-a")
+            finally:
+                proceed.set()
+            await until(lambda: errors)
+    assert "which this work belongs to" in str(errors[0])
+    assert await successor.get("secret") is None
+
+
+async def test_a_view_recovers_from_a_suspension(cluster, kv):
+    def is_refused():
+        try:
+            return view.current is None
+        except KeyspaceSuspended:
+            return True
+
+    async with observe(tenant := kv.in_keyspace("t-a"), "k") as view:
+        for changes in (False, True):
+            await rest(cluster, "PATCH", "/v1/keyspaces/t-a", suspended=True)
+            await until(is_refused)
+            await rest(cluster, "PATCH", "/v1/keyspaces/t-a", suspended=False)
+            await view.wait_for(lambda _: True, 60)
+            if changes:
+                await tenant.put("k", "1")
+                assert await view.wait_for(bool, 60) == {b"k": b"1"}
+
+
+async def test_by_default_a_handler_that_hangs_stops_only_its_own_tenant(kv):
+    began = Counter()
+
+    async def hang(message):
+        began[message.keyspace] += 1
+        await asyncio.Event().wait()
+
+    async with Queue(kv, "q").consume(hang, keyspaces="t-*", shutdown_timeout=0):
+        for name in ("t-a", "t-a", "t-b"):
+            await Queue(kv.in_keyspace(name), "q").enqueue("")
+            await until(lambda name=name: began[name])
+    assert began == {"t-a": 1, "t-b": 1}
 
 
 async def test_a_full_tenant_lends_its_slots_while_it_waits_for_room(cluster, kv):

@@ -12,6 +12,7 @@ from contextlib import suppress
 from msgspec.structs import replace
 
 from kvstore.client import Client, Delete, Invalid
+from kvstore.recipes.bridge import wait_for_correction
 from kvstore.runs import keys, schedule_control, schedules
 from kvstore.runs.errors import UnreadableRecord
 from kvstore.runs.options import StartOptions
@@ -73,7 +74,7 @@ class Schedules:
         """
         applied = 0
         while True:
-            await self._kv._wait_for_correction(applied)
+            await wait_for_correction(self._kv, applied)
             stamp = self._kv.time_corrections.last.stamp
             if await self._kv.get(CORRECTION_APPLIED) != b"%d" % stamp:
                 async for item in scan(self._kv, RECORDS, keys_only=True):

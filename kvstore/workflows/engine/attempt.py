@@ -11,7 +11,7 @@ from typing import Any
 
 from msgspec.structs import replace
 
-from kvstore.client import DiskFull, Found, Get, Transaction, TransactionTooSlow, Unauthenticated
+from kvstore.client import DiskFull, Found, Get, RateLimited, Transaction, TransactionTooSlow, Unauthenticated
 from kvstore.recipes import no_room
 from kvstore.recipes.django_connections import RecycledConnections, refuse_quiet_rollback, repair_async_connections
 from kvstore.recipes.tasks import is_closing, is_ctrl_c, spawn
@@ -204,7 +204,7 @@ class Attempt:
         except Exception as error:
             await self._progress.save()
             refusal = None if isinstance(error, self._step.no_retry) else no_room.refusal_in(self._journal.kv, error)
-            if isinstance(refusal, DiskFull) or self._step.retries != 0:  # under a rate limit, it may repeat many times
+            if not isinstance(refusal, RateLimited) or self._step.retries != 0:  # that may make it repeat many times
                 self.refusal = refusal
             return None if self.refusal else self._failed(error)
 

@@ -1,6 +1,6 @@
 """Divides a worker's slots among its tenants. A free slot goes to the waiting tenant that holds fewest.
 
-Turns alone would make a tenant wait for the end of another's long step, so each also leaves a reserve.
+Turns alone would make a tenant wait for the end of another's long step, so there is a reserve: see recipes/turns.py.
 
 Invariant: at most `size` slots are in use. One that is lent does not count, except against its own tenant.
 """
@@ -10,13 +10,9 @@ from collections.abc import Callable, Hashable, Iterator, Sized
 from contextlib import contextmanager
 from typing import Protocol
 
-HELD_PER_RESERVED = 9  # so a tenant that is alone leaves a tenth free
+from kvstore.recipes.turns import may_take
+
 RECLAIM_SECONDS = 0.05
-
-
-def may_take(free: int, held: int, *, shared: bool) -> bool:
-    """Whether a tenant that holds `held` of a resource may take one more. One that holds none may take the last."""
-    return (free - 1) * HELD_PER_RESERVED >= held if shared else free > 0
 
 
 class Taker(Protocol):
@@ -95,7 +91,7 @@ class Slots:
         if not self._shared:
             return held < self._size
         free = self._size - max(self._taken - len(self._lent) + self._reclaiming, held)
-        return may_take(free, held, shared=True)
+        return may_take(self._size, free, held)
 
     def _hand_out(self) -> None:
         waiting = self._waiting

@@ -5,7 +5,7 @@ few at a time, and only while that wait is short. Steps that sleep or wait for I
 
 Invariant: a step function that has no running thread does not wait for the CPU, so every kind of step makes progress.
 Invariant: a step that has started is left alone. If many begin to compute later, the keeper renews the lease.
-Invariant: tenants share the threads by the rule of slots.py.
+Invariant: tenants share the threads by the rule of recipes/turns.py.
 Invariant: only the event loop changes this state.
 """
 
@@ -20,10 +20,10 @@ from functools import partial
 from queue import SimpleQueue
 from typing import Any
 
+from kvstore.recipes.turns import may_take
 from kvstore.workflows import logs
 from kvstore.workflows.context import CURRENT
 from kvstore.workflows.metrics import WorkerMetrics
-from kvstore.workflows.supervision.slots import may_take
 from kvstore.workflows.worker_tasks import log
 
 ABANDONED_MAX = 1_000  # threads that are replaced; further ones reduce the pool
@@ -91,7 +91,7 @@ class StepThreads:
             return self._capacity <= 0
         queued = self._waiting[keyspace]
         free, held = self._capacity - self._busy - queued, self._holding[keyspace] + queued
-        return not may_take(free, held, shared=self._shared) or (queued > 0 and self._congested)
+        return not self._may_take(free, held) or (queued > 0 and self._congested)
 
     @property
     def exhausted(self) -> bool:
@@ -137,9 +137,12 @@ class StepThreads:
     def _congested(self) -> bool:
         return self._lag > self._lag_max
 
+    def _may_take(self, free: int, held: int) -> bool:
+        return may_take(self._size, free, held) if self._shared else free > 0
+
     def _admits(self, kind: tuple[str, str]) -> bool:
         keyspace, name = kind
-        if not may_take(self._capacity - self._busy, self._holding[keyspace], shared=self._shared):
+        if not self._may_take(self._capacity - self._busy, self._holding[keyspace]):
             return False
         return self._simulated or not self._running[name] or (self._credit > 0 and not self._congested)
 

@@ -9,6 +9,7 @@ import math
 from collections.abc import Mapping
 
 from kvstore.client import Client, Event, KeyspaceSuspended, Watch
+from kvstore.recipes.bridge import wait_for_correction
 from kvstore.recipes.retrier import retry_seconds
 from kvstore.recipes.tasks import first, spawn, stop
 from kvstore.runs import keys, served
@@ -108,7 +109,7 @@ class IdlingTenant(Tenant):
                 if due <= now_ms(kv) or membership.quiet_seconds < IDLE_SECONDS:
                     return
                 await self._leave(membership)
-            waits = spawn(self._until(due, events)), spawn(kv._wait_for_correction(correction))
+            waits = spawn(self._until(due, events)), spawn(wait_for_correction(kv, correction))
             try:
                 await first(*waits)
                 for wait in waits:

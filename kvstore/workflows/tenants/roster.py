@@ -10,6 +10,7 @@ from contextlib import aclosing
 from typing import NamedTuple
 
 from kvstore.client import Client, KeyspaceSelection
+from kvstore.recipes.bridge import work_for
 from kvstore.recipes.tasks import spawn, stop
 from kvstore.workflows import logs
 from kvstore.workflows.dispatching.membership import Membership
@@ -98,6 +99,7 @@ class Roster:
         tenant, drain_seconds = one.tenant, 0.0
         logs.TENANT.set(tenant.kv.keyspace)
         with step_clients.serving_tenant(tenant.kv, self._kv):
+            work_for(tenant.kv)
             serving = spawn(tenant.serve())
             try:
                 drain_seconds = await asyncio.shield(one.dismissed)

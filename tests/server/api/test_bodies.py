@@ -57,7 +57,7 @@ async def test_a_byte_order_mark_is_accepted(api: Served) -> None:
 
 async def test_an_unknown_op_lists_the_valid_ones(api: Served) -> None:
     problem = await api.problem("POST", "/v1/batch/default", data=BATCH.replace("put", "PUT").encode())
-    assert problem["detail"] == "operation 0: unknown op 'PUT': expected put, delete, cas or get"
+    assert problem["detail"] == "operation 0: unknown op 'PUT': expected put, incr, delete, cas or get"
 
 
 @pytest.mark.parametrize(("method", "path"), JSON_ROUTES)
