@@ -9,7 +9,7 @@ from random import Random
 import pytest
 
 from kvstore.workflows.metrics import WorkerMetrics
-from kvstore.workflows.supervision.lease_table import TABLE_BYTES, LeaseTable
+from kvstore.workflows.supervision.keeper import TABLE_BYTES, LeaseTable
 from kvstore.workflows.supervision.slots import Slots
 from kvstore.workflows.supervision.step_threads import StepThreads
 

@@ -53,7 +53,7 @@ async def test_steps_that_wait_all_start_and_steps_that_compute_do_not():
     await asyncio.gather(*(run(barrier.wait) for _ in range(100)))
     computing = asyncio.gather(*(run(compute) for _ in range(60)))
     try:
-        await until(lambda: threads.full or len(started) == 60)
+        await until(lambda: threads.is_full("") or len(started) == 60)
         assert len(started) < 60
         assert await run(os.getpid) == os.getpid()
     finally:

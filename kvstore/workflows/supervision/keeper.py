@@ -1,6 +1,7 @@
 """A child process that renews the worker's leases while the GIL or a debugger keeps the event loop from doing so.
 
-The child runs this file as a script. It gets the client's settings through a pipe, and the two share a `LeaseTable`.
+The child runs this file as a script, which imports only the client so that it starts quickly. It gets the client's
+settings through a pipe, and the two share a `LeaseTable`.
 
 Invariant: the child renews only while other threads of the worker compete for the GIL or keep it, or a debugger holds
            the worker. One that is dead, stopped or blocked loses its lease as it would without the child.
@@ -9,12 +10,14 @@ Invariant: the worker counts a renewal from before the child sent it, so it stil
 """
 
 import asyncio
+import itertools
 import logging
 import math
 import mmap
 import os
 import pickle
 import signal
+import struct
 import subprocess
 import sys
 import tempfile
@@ -26,7 +29,6 @@ from pathlib import Path
 from typing import NamedTuple
 
 from kvstore.client import Client, KVError, Lease
-from kvstore.workflows.supervision.lease_table import TABLE_BYTES, LeaseTable, Row
 
 LOOKS_PER_TTL = 6
 LOOK_SECONDS_MAX = 1.0
@@ -36,6 +38,14 @@ COMPUTING_SHARE = 0.05  # of one processor
 BEAT_SECONDS_MAX = 0.5  # between two reports, unless a call keeps the GIL
 SILENT_TTLS = 6  # how long one call may keep the GIL
 SILENT_SECONDS_MIN = 60.0
+ROWS_MAX = 2_048  # twice the keyspaces of a cluster, since a recreated one may join before the old one has left
+_TIMES = struct.Struct("dd")
+_SERIAL = struct.Struct("Q")
+_TIME = struct.Struct("d")
+_LEASE = struct.Struct("Q64p")
+_RENEWED_SERIAL, _RENEWED_AT, _LEASE_AT = 8, 16, 24  # offsets in a row. Only the keeper writes the first two
+_ROW_BYTES = _LEASE_AT + _LEASE.size
+TABLE_BYTES = _TIMES.size + ROWS_MAX * _ROW_BYTES
 
 log = logging.getLogger("kvstore.workflows.worker")
 
@@ -45,6 +55,76 @@ def _clock() -> float:
     if not hasattr(time, "clock_gettime"):  # Windows
         return time.monotonic()
     return time.clock_gettime(getattr(time, "CLOCK_BOOTTIME", time.CLOCK_MONOTONIC))
+
+
+class Row(NamedTuple):
+    number: int
+    serial: int
+    keyspace: str
+    lease: int
+
+
+def _offset(number: int) -> int:
+    return _TIMES.size + number * _ROW_BYTES
+
+
+class LeaseTable:
+    """The memory that the two processes share: two times, and a row for each lease.
+
+    Neither may wait for the other, so there is no lock. A row is reused, and its serial tells its leases apart.
+
+    Invariant: a serial is written after the fields that it vouches for, and is never used again.
+    """
+
+    def __init__(self, memory: bytearray | mmap.mmap) -> None:
+        self.memory = memory
+        self._serials = itertools.count(1)
+
+    # -- in the worker
+    def report(self, beat: float, debugged: float) -> None:
+        self._write(0, _TIMES.pack(beat, debugged))
+
+    def add(self, keyspace: str, lease: int) -> Row:
+        number = next(number for number in range(ROWS_MAX) if not self._serial(_offset(number)))
+        row = Row(number, next(self._serials), keyspace, lease)
+        self._write(_offset(number) + _LEASE_AT, _LEASE.pack(lease, keyspace.encode()))
+        self._write(_offset(number), _SERIAL.pack(row.serial))
+        return row
+
+    def remove(self, row: Row) -> None:
+        self._write(_offset(row.number), _SERIAL.pack(0))
+
+    def renewed_at(self, row: Row) -> float:
+        offset = _offset(row.number)
+        if self._serial(offset + _RENEWED_SERIAL) != row.serial:
+            return -math.inf
+        time: float = _TIME.unpack_from(self.memory, offset + _RENEWED_AT)[0]
+        return time if self._serial(offset) == row.serial else -math.inf
+
+    # -- in the keeper
+    def reported(self) -> tuple[float, float]:
+        beat, debugged = _TIMES.unpack_from(self.memory)
+        return beat, debugged
+
+    def rows(self) -> Iterator[Row]:
+        for number in range(ROWS_MAX):
+            if serial := self._serial(offset := _offset(number)):
+                lease, keyspace = _LEASE.unpack_from(self.memory, offset + _LEASE_AT)
+                if self._serial(offset) == serial:
+                    yield Row(number, serial, keyspace.decode(), lease)
+
+    def set_renewed(self, row: Row, time: float) -> None:
+        """Calls for one row number must be in the order of their serials."""
+        self._write(_offset(row.number) + _RENEWED_AT, _TIME.pack(time))
+        self._write(_offset(row.number) + _RENEWED_SERIAL, _SERIAL.pack(row.serial))
+
+    def _serial(self, offset: int) -> int:
+        serial: int = _SERIAL.unpack_from(self.memory, offset)[0]
+        return serial
+
+    def _write(self, offset: int, data: bytes) -> None:
+        """`pack_into` would zero the bytes first, which the other process could see."""
+        self.memory[offset : offset + len(data)] = data
 
 
 class _Orders(NamedTuple):
