@@ -7,9 +7,9 @@ from collections.abc import Callable, Iterable, Sequence
 from functools import cached_property
 
 from kvstore.client.features.conditional import send
-from kvstore.client.features.workspace import Workspace
 from kvstore.client.transact import TransactCall
 from kvstore.operations import Condition, Delete, Found, Put, Txn, TxnOperation
+from kvstore.operations.workspace import Workspace
 
 
 class Joined:

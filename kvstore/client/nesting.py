@@ -14,8 +14,8 @@ from contextvars import ContextVar
 
 from kvstore.client.dispatch.dispatcher import Dispatcher
 from kvstore.client.features.walks import ReadPage
-from kvstore.client.features.workspace import Workspace
 from kvstore.operations import Compare, Condition, Found, Page, RangeIs, Scan
+from kvstore.operations.workspace import Workspace
 
 NESTED = (
     "a write through the client inside a transaction's function would be repeated with each attempt: "

@@ -16,12 +16,12 @@ from kvstore.client.dispatch.submitter import Submitter
 from kvstore.client.features import ranges
 from kvstore.client.features.conditional import send
 from kvstore.client.features.shared_turn import SharedTurn
-from kvstore.client.features.workspace import Workspace
 from kvstore.client.fence import Fence, checked_fence
 from kvstore.client.retry import lock_wait_seconds
 from kvstore.operations import Add, Compare, Found, Page, Scan, Txn, TxnDone
 from kvstore.operations.batches import fenced
 from kvstore.operations.turns import Turn
+from kvstore.operations.workspace import Workspace
 from kvstore.wire.stream import LINEARIZABLE
 
 ATTEMPT_SECONDS_MIN = 0.001

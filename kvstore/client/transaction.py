@@ -14,7 +14,6 @@ from kvstore.client.blocking.loop_thread import LoopThread
 from kvstore.client.dispatch.submitter import Submitter
 from kvstore.client.features.conditional import make_put
 from kvstore.client.features.folders import ChildOptions, plan
-from kvstore.client.features.workspace import ChildCursor, Cursor, Workspace, check_read_count
 from kvstore.client.joined import Joined
 from kvstore.client.keys import (
     Bound,
@@ -33,6 +32,7 @@ from kvstore.client.transact import TransactCall
 from kvstore.operations import Delete, Found, Item, Page, Scan
 from kvstore.operations.batches import keeping_ttl
 from kvstore.operations.folders import Child
+from kvstore.operations.workspace import ChildCursor, Cursor, Workspace, check_read_count
 
 ENDED = "the transaction has ended: use it, and its scans, only inside the function that was passed to transact()"
 NOT_AWAITED = "a read was not awaited: with Client, use `async def` and `await txn.get(...)`, or use SyncClient"

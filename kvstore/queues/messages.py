@@ -52,8 +52,9 @@ class Message:
     def _due_microseconds(self) -> int:
         return int(self._due_key.rsplit(b"/", 2)[1], 16)
 
-    def _lost(self) -> ClaimLost:
-        return ClaimLost(f"delivery {self.attempt} of message {self.id} was already settled, or has timed out")
+
+def claim_lost(message: Message) -> ClaimLost:
+    return ClaimLost(f"delivery {message.attempt} of message {message.id} was already settled, or has timed out")
 
 
 @dataclass(frozen=True)

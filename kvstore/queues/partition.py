@@ -19,7 +19,7 @@ import msgspec
 
 from kvstore.base.errors import Invalid, Timeout
 from kvstore.operations import Compare, Delete, Found, Get, Item, Put
-from kvstore.queues.messages import MICROSECONDS, Message
+from kvstore.queues.messages import MICROSECONDS, Message, claim_lost
 from kvstore.queues.store import Store
 from kvstore.wire.events import Event
 
@@ -152,7 +152,7 @@ async def replace_claim(store: Store, message: Message, writes: Writes) -> None:
         if done.failed is None:
             return
         if not isinstance(claim := done.results[0], Found):
-            raise message._lost()
+            raise claim_lost(message)
         message._due_key = claim.value  # an extension was concurrent, or had an unknown outcome
 
 

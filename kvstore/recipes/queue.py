@@ -9,7 +9,7 @@ from prometheus_client import CollectorRegistry
 from kvstore.client import Client, Invalid, SyncClient, SyncTransaction, TLSError, Transaction
 from kvstore.queues.consumer import Consumer
 from kvstore.queues.control import QueueControl
-from kvstore.queues.messages import DeadLetter, Message, QueueCounts
+from kvstore.queues.messages import DeadLetter, Message, QueueCounts, claim_lost
 from kvstore.queues.partition import PAGE_KEYS, Partition
 from kvstore.queues.settings import DEFAULTS, Settings, checked_count
 from kvstore.recipes.arguments import checked_name, checked_timeout, encoded
@@ -128,7 +128,7 @@ class Queue[C: Client | SyncClient](Recipe[C]):
 
         def delete(due_key: bytes | None) -> None:
             if due_key is None:
-                raise message._lost()
+                raise claim_lost(message)
             for key in (*keys, due_key):
                 txn.delete(key)
 

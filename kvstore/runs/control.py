@@ -50,7 +50,7 @@ async def start(store: Store, run: Run, arguments: bytes, *, reuse_id: bool = Fa
 
 async def try_start(store: Store, run: Run, arguments: bytes, *reads: Get) -> TxnDone:
     """Pass the outcome to `is_new`. If the run is new, the last results are those of `reads`."""
-    _check_size("input", arguments, PAYLOAD_BYTES_MAX)
+    check_input(arguments)
     plan = create(run, arguments)
     return await store.txn(plan.conditions, [*plan.then, *reads], [Get(0, key) for key in inputs.keys_to_read(run.id)])
 
@@ -69,6 +69,17 @@ async def reuse(store: Store, run: Run, arguments: bytes, done: TxnDone) -> TxnD
             return TxnDone(None, [])
         done = await try_start(store, run, arguments)
     return done
+
+
+def start_writes(
+    record: bytes | None, new: Callable[[], Run], arguments: bytes, *, reuse_id: bool
+) -> list[TxnOperation]:
+    """What starts a run in a caller's transaction that has read the id's `record`. Empty if the id is in use."""
+    if record is None:
+        return create(new(), arguments).then
+    if not reuse_id or (old := Stored.of(record).run).status not in FINISHED:
+        return []
+    return [*removal(old), *create(succeeding(old, new()), arguments).then]
 
 
 def succeeding(old: Run, new: Run) -> Run:
@@ -170,7 +181,7 @@ async def _had_signal(store: Store, run: Run, message: Message) -> bool:
 
 async def _start_with(store: Store, message: Message, run: Run, arguments: bytes, old: Stored | None) -> bool:
     """Create a run that has a signal, in place of the finished run `old`, if any. False if the record has changed."""
-    _check_size("input", arguments, PAYLOAD_BYTES_MAX)
+    check_input(arguments)
     keys = RunKeys(run.id)
     inbox = Transition(
         [], [Put(0, keys.signal(message.id), encode(message)), Put(0, keys.wake, b""), Put(0, keys.signals, b"")]
@@ -372,6 +383,10 @@ async def _commit(store: Store, plan: Transition) -> bool:
 def _attempts(run_id: str) -> Iterator[int]:
     yield from range(ATTEMPTS_MAX)
     raise Unavailable(f"run {run_id!r} changed during each of {ATTEMPTS_MAX} attempts to update it")
+
+
+def check_input(arguments: bytes) -> None:
+    _check_size("input", arguments, PAYLOAD_BYTES_MAX)
 
 
 def _check_size(what: str, payload: bytes, limit: int) -> None:

@@ -27,9 +27,9 @@ from kvstore.runs import control, envelope, fork, inputs, queries, schedule_cont
 from kvstore.runs.keys import RunKeys
 from kvstore.runs.limits import LIST_RUNS_MAX, LIST_SCHEDULES_MAX, SIGNAL_BYTES_MAX
 from kvstore.runs.options import StartOptions
-from kvstore.runs.records import FINISHED, Failure, Run, Status
+from kvstore.runs.records import Failure, Run, Status
 from kvstore.runs.schedules import Definition, Overlap, ScheduleKeys
-from kvstore.runs.transitions import create, new_run
+from kvstore.runs.transitions import new_run
 from kvstore.runs.views import RunDetail, RunInfo, RunPage, ScheduleDetail, ScheduleInfo, SchedulePage
 from kvstore.workflows import origins, repeats, sealed_errors, tracing
 from kvstore.workflows.client_types import typed_result, typed_schedule, typed_start, typed_start_in
@@ -137,17 +137,13 @@ class Workflows[C: Client | SyncClient](Recipe[C]):
 
         keys = inputs.keys_to_read(run.id)
 
-        def write(record: bytes | None) -> bool:
-            old = transitions.Stored.of(record).run if reuse_id and record is not None else None
-            if record is not None and (old is None or old.status not in FINISHED):
-                return False
+        def dated() -> Run:
             now, sequence = self._sequence.date(self._now())
-            new = replace(_dated(run, options, now), sequence=sequence + 1)
-            if old is None:
-                _write(txn, create(new, arguments).then)
-            else:
-                _write(txn, [*control.removal(old), *create(control.succeeding(old, new), arguments).then])
-            return True
+            return replace(_dated(run, options, now), sequence=sequence + 1)
+
+        def write(record: bytes | None) -> bool:
+            _write(txn, writes := control.start_writes(record, dated, arguments, reuse_id=reuse_id))
+            return bool(writes)
 
         def repeat(stored: Sequence[bytes | None]) -> str:
             inputs.check_repeat(run, arguments, stored, self._differ(workflow, args))

@@ -49,3 +49,19 @@ def test_keep_alive_outlasts_an_outage_and_stops_when_the_lease_ends(ctl, monkey
     monkeypatch.setattr(Client, "renew_lease", renew)
     assert "still trying" in ctl("lease", "keep-alive", "1", exit_code=3).stderr
     assert not outcomes
+
+
+def test_a_transaction_starts_and_signals_a_run_and_adds_a_message(ctl):
+    then = [
+        {"op": "put", "key": "trip", "value": "ended"},
+        {"op": "start", "name": "ride", "id": "r"},
+        {"op": "signal", "id": "r", "name": "ended", "signal_id": "s"},
+        {"op": "enqueue", "queue": "q", "value": "m"},
+    ]
+    document = json.dumps({"compare": [{"key": "trip", "absent": True}], "then": then}).encode()
+    ctl("txn", "--fence", "1:my%20lock", stdin=document, exit_code=4)
+    fence = f"{ctl.json('put', 'my lock+', 'me')['revision']}:my%20lock%2B"
+    lines = ctl("txn", "--fence", fence, "--timeout", "100", stdin=document).stdout.splitlines()
+    assert lines[2] == 'then[2]: {"id": "r", "signal_id": "s", "created": true}'
+    assert json.loads(ctl("txn", "-o", "json", stdin=document, exit_code=4).stdout)["failed"] == 0
+    assert (ctl.json("workflows", "show", "r")["status"], ctl.json("queue", "stats", "q")["ready"]) == ("pending", 1)

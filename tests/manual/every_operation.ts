@@ -131,8 +131,11 @@ async function queues() {
   await ok(kv.POST(`${QUEUE}/requeue`, { params: { ...queue.params, query: { id } } }));
   const { receipt } = (await claim())!;
   await ok(kv.POST(`${QUEUE}/extend`, { ...queue, body: { receipt } }));
-  const body = { ack: [{ queue: name, receipt }], enqueue: [{ queue: name, value: "next" }] };
-  assert.equal((await ok(kv.POST("/v1/queues/{keyspace}", { ...space, body }))).ids.length, 1);
+  const { results } = await ok(kv.POST("/v1/txn/{keyspace}", { ...space, body: { then: [
+    { op: "ack", queue: name, receipt },
+    { op: "enqueue", queue: name, value: "next" },
+  ] } }));
+  assert.deepEqual(results[0], { id });
   assert.equal((await ok(kv.POST(`${QUEUE}/ack`, { ...queue, body: { receipt } }))).deleted, false);
   await bury();
   assert.equal((await ok(kv.POST(`${QUEUE}/purge`, { params: { ...queue.params, query: { all: true } } }))).purged, 1);

@@ -7,9 +7,9 @@ import pytest
 
 from kvstore.base.errors import Invalid, TooLarge
 from kvstore.base.key_ranges import key_after, prefix_end
-from kvstore.client.features.workspace import ChildCursor, Workspace
 from kvstore.operations import Delete, Item, Page, Put
 from kvstore.operations.folders import KEYS_PER_CHILD, PROBE_KEYS, Level, Listing
+from kvstore.operations.workspace import ChildCursor, Workspace
 from tests.operations.folders import expected, names
 
 

@@ -104,14 +104,14 @@ def build_app(
     endpoints = Endpoints(
         keys=KeyEndpoint(service, limits=limits, bodies=bodies, cluster_id=cluster_id),
         ranges=(ranges := RangeEndpoint(service, limits=limits, cluster_id=cluster_id)),
-        txn=TxnEndpoint(service, limits=limits, bodies=bodies),
         leases=LeaseEndpoint(service, limits=limits, bodies=bodies),
         snapshots=SnapshotEndpoint(service, limits=limits, bodies=bodies, time_ms=admin.archives.time_ms),
         watch=(watch := WatchEndpoint(service, limits=limits, bodies=bodies, connections_max=connections_max)),
         workflows=WorkflowEndpoint(service, ranges, watch, limits=limits, bodies=bodies),
         run_streams=RunStreamEndpoint(service, ranges, watch, limits=limits, bodies=bodies),
         schedules=ScheduleEndpoint(service, ranges, limits=limits, bodies=bodies),
-        queues=QueueEndpoint(service, ranges, watch, limits=limits, bodies=bodies),
+        queues=(queues := QueueEndpoint(service, ranges, watch, limits=limits, bodies=bodies)),
+        txn=TxnEndpoint(service, queues, limits=limits, bodies=bodies),
         backup=BackupEndpoint(
             service, admin.backups, metrics=metrics, node_name=node_name, cluster_id=cluster_id, dialer=dialer
         ),

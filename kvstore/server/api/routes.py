@@ -199,7 +199,8 @@ _DATA = (
           _ok("BatchDone", "All operations were applied.", "ETag"), _WRITE,
           f"keyspace fence timeout {_ONCE}", body=_document("Batch")),
     Route("POST /v1/txn/{keyspace}", Need.GRANT, lambda api: api.txn.txn, "txn",
-          "Atomically apply `then` if all conditions hold, and `else` otherwise.",
+          "Atomically apply `then` if all conditions hold, and `else` otherwise. "
+          "`then` may also add and acknowledge messages, and start and signal runs.",
           _ok("TxnDone", "One branch was applied; `succeeded` says which."), _WRITE,
           f"keyspace fence timeout {_ONCE}", body=_document("Txn")),
 
@@ -292,10 +293,6 @@ _QUEUES = (
     Route("POST /v1/queues/{keyspace}/{name}/extend", Need.GRANT, lambda api: api.queues.extend, "extendClaim",
           "Restart a claimed message's visibility timeout.",
           _ok("Extended"), _WRITE, f"{_QUEUE} {_QUEUE_SETTINGS}", body=_document("Delivery")),
-    Route("POST /v1/queues/{keyspace}", Need.GRANT, lambda api: api.queues.txn, "queueTxn",
-          "Atomically apply `then`, acknowledge messages and add others, if all conditions hold.",
-          _ok("QueueTxnDone", "`succeeded` says whether it was applied."), _WRITE,
-          f"keyspace timeout {_QUEUE_SETTINGS} {_ONCE}", body=_document("QueueTxn")),
     Route("GET /v1/queues/{keyspace}/{name}", Need.GRANT, lambda api: api.queues.counts, "countMessages",
           "Count a queue's messages in each state, at one moment.",
           _ok("QueueCounts"), _PAST_READ, _QUEUE),

@@ -55,7 +55,7 @@ KEYED_RUNS = {
     "cancelRun": ("/{n}/cancel", None),
     "forkRun": ("/{n}/fork", {"from_step": "1", "id": "{n}-new"}),
 }
-KEYED_QUEUES = {"enqueue", "ack", "nack", "queueTxn"}  # see test_queues.py
+KEYED_QUEUES = {"enqueue", "ack", "nack"}  # see test_queues.py
 REFUSING = {
     "deleteRun", "retryRun", "putSchedule", "deleteSchedule", "pauseSchedule", "resumeSchedule", "deleteKeyspace",
     "changeRole", "removeMember", "removeHost", "splitShard", "mergeShard", "correctTime", "createToken", "rotateToken",

@@ -45,8 +45,8 @@ class Remote:
     async def settle(self, action, message, query="", key=None, **fields):
         return await self.call(f"/{action}{query}", json={"receipt": message["receipt"], **fields}, key=key)
 
-    async def txn(self, key=None, **body):
-        return await self.call(path=f"/v1/queues/{self.keyspace}", json=body, key=key)
+    async def txn(self, *then, key=None, who="root", **body):
+        return await self.call(path=f"/v1/txn/{self.keyspace}", json={"then": then, **body}, key=key, who=who)
 
     async def waiters(self, count, query="", **options):
         tasks = [asyncio.create_task(self.call(f"/claim?wait=60{query}", **options)) for _ in range(count)]
@@ -107,8 +107,8 @@ async def test_python_and_http_share_a_queue(queue):
 
 async def test_messagepack_has_binary_values(api, queue):
     packed = {"Content-Type": "application/msgpack", "Accept": "application/msgpack"}
-    body = msgpack.packb({"enqueue": [{"queue": "packed", "value": b"\xff"}]})
-    assert await api.status("root", "POST", "/v1/queues/default", data=body, headers=packed) == 200
+    body = msgpack.packb({"then": [{"op": "enqueue", "queue": "packed", "value": b"\xff"}]})
+    assert await api.status("root", "POST", "/v1/txn/default", data=body, headers=packed) == 200
     async with api.request("root", "POST", "/v1/queues/default/packed/claim", headers=packed) as response:
         assert msgpack.unpackb(await response.read())["value"] == b"\xff"
 
@@ -193,43 +193,31 @@ async def test_a_transaction_commits_with_its_messages(api, queue, key):
     await queue.ok(data="m")
     message = await queue.ok("/claim")
     await queue.settle("extend", message, "?visibility=99")
-    body = {
-        "ack": [{"queue": queue.name, "receipt": message["receipt"]}],
-        "then": [{"op": "put", "key": record, "value": "done"}, {"op": "get", "key": record}],
-        "enqueue": [
-            {"queue": following.name, "value": "again", "dedup_id": "known"},
-            {"queue": following.name, "value_base64": "/w=="},
-            {"queue": following.name, "value": "new", "dedup_id": "new"},
-        ],
-    }
-    refused = await queue.txn(compare=[{"key": record, "absent": False}], **body)
-    assert refused == (200, {"succeeded": False, "failed": 0, "results": [], "ids": []})
+    then = [
+        {"op": "ack", "queue": queue.name, "receipt": message["receipt"]},
+        {"op": "put", "key": record, "value": "done"},
+        {"op": "enqueue", "queue": following.name, "value": "again", "dedup_id": "known"},
+        {"op": "enqueue", "queue": following.name, "value_base64": "/w=="},
+        {"op": "enqueue", "queue": following.name, "value": "new", "dedup_id": "new"},
+        {"op": "enqueue", "queue": following.name, "value": "newer", "dedup_id": "new"},
+        {"op": "get", "key": record},
+    ]
+    refused = await queue.txn(*then, compare=[{"key": record, "absent": False}])
+    assert refused == (200, {"succeeded": False, "failed": 0, "results": []})
     assert (await following.library.counts()).ready == 1
     key = key and queue.name.encode().hex()
-    status, done = await queue.txn(key, **body)
-    assert (status, done["succeeded"], done["results"][1]["value"]) == (200, True, "done")
-    again = await queue.txn(key, **body)
+    status, done = await queue.txn(*then, key=key)
+    assert (status, done["succeeded"]) == (200, True)
+    acknowledged, _, *added, read = done["results"]
+    assert (acknowledged, read["value"]) == ({"id": message["id"]}, "done")
+    again = await queue.txn(*then, key=key)
     assert again == (200, done) if key else again[1]["reason"] == "fence_lost"
+    assert [one["created"] for one in added] == [False, True, True, False]
     received = [await following.library.claim(0) for _ in range(3)]
-    assert [(one.id, one.value) for one in received] == [*zip(done["ids"], (b"known", b"\xff", b"new"), strict=True)]
-    assert (done["ids"][0], await following.library.claim(0)) == (known, None)
+    assert [one.value for one in received] == [b"known", b"\xff", b"new"]
+    assert [one["id"] for one in added] == [known, received[1].id, received[2].id, received[2].id]
+    assert await following.library.claim(0) is None
     assert (await queue.library.counts(), (await api.kv.get_record(record)).version) == (EMPTY, 1)
-
-
-@pytest.mark.parametrize(
-    "body",
-    [
-        {},
-        {"enqueue": [{"queue": "q"}]},
-        {"enqueue": [{"queue": "", "value": ""}]},
-        {"enqueue": [{"queue": "q", "value": "", "value_base64": ""}]},
-        {"enqueue": [{"queue": "q", "value": "", "dedup_id": "twice"}] * 2},
-        {"enqueue": [{"queue": "q", "value": ""}], "else": []},
-        {"ack": [{"queue": "q", "receipt": "é"}]},
-    ],
-)
-async def test_a_bad_transaction_is_refused(queue, body):
-    assert (await queue.txn(**body))[0] == 400
 
 
 @pytest.mark.parametrize(
@@ -313,8 +301,9 @@ async def test_grants(api, queue):
     for who in ("prefix", "reader"):
         assert (await queue.ok(method="GET", who=who))["ready"] == 1
     assert (await outside.call("/dead", method="GET", who="prefix"))[0] == 403
-    body = {"enqueue": [{"queue": queue.name, "value": ""}], "then": [{"op": "delete", "key": "b"}]}
-    assert (await queue.call(path="/v1/queues/default", json=body, who="prefix"))[0] == 403
+    inside = {"op": "enqueue", "queue": queue.name, "value": ""}
+    for other in ({"op": "delete", "key": "b"}, inside | {"queue": outside.name}, {"op": "start", "name": "w"}):
+        assert (await queue.txn(inside, other, who="prefix"))[0] == 403
     await queue.ok("/ack", json={"receipt": (await queue.ok("/claim", who="prefix"))["receipt"]}, who="prefix")
     assert await queue.library.counts() == EMPTY
 

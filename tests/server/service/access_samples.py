@@ -44,7 +44,7 @@ ALLOWED = {  # any other route is for admins
     "DELETE /v1/leases/{keyspace}/{id}": WRITERS | {"prefix"},
     **{f"{method} /v1/snapshots/{{keyspace}}": READERS for method in ("POST", "PUT", "DELETE")},
     **{f"GET /v1/queues/{{keyspace}}/{{name}}{path}": READERS for path in ("", "/dead")},
-    **{f"POST /v1/queues/{{keyspace}}{path}": WRITERS for path in ("", "/{name}")},
+    "POST /v1/queues/{keyspace}/{name}": WRITERS,
     **{
         f"POST /v1/queues/{{keyspace}}/{{name}}/{action}": WRITERS
         for action in ("claim", "ack", "nack", "extend", "requeue", "purge")
@@ -66,7 +66,6 @@ ALLOWED = {  # any other route is for admins
 SNAPSHOT = snapshots.SnapshotToken(bytes(16), bytes(8), Position([(b"", 1)], b"")).encode()
 OPTIONS = {
     "POST /v1/txn/{keyspace}": {"json": {"then": [{"op": "delete", "key": "b"}]}},
-    "POST /v1/queues/{keyspace}": {"json": {"enqueue": [{"queue": "b", "value": ""}]}},
     "POST /v1/leases/{keyspace}": {"params": {"ttl": "600"}},
     **{f"{method} /v1/snapshots/{{keyspace}}": {"json": {"snapshot": SNAPSHOT}} for method in ("PUT", "DELETE")},
     "POST /v1/snapshots/{keyspace}/changed": {"json": {"snapshot": SNAPSHOT}},

@@ -9,11 +9,12 @@ from kvstore.base.errors import REASONS, Code, Retry
 from kvstore.base.limits import FACTOR_PREFIX, LONG_KEY_BYTES_MAX, TTL_MS_MAX, TXN_OPERATIONS_MAX, Limits
 from kvstore.base.policy_document import CredentialUpdate, NewCredential, PolicyDocument, Rotation
 from kvstore.base.site import Opening, SiteChange
-from kvstore.queues.settings import SECONDS_MAX
+from kvstore.queues.settings import PARTITIONS_MAX, SECONDS_MAX
 from kvstore.runs.views import RunDetail, RunPage, ScheduleDetail, SchedulePage, StreamEnd, StreamPage
 from kvstore.server.api.rest.openapi_documents import REFERENCE, administrative_schemas
-from kvstore.server.api.rest.queue_documents import TXN_MESSAGES_MAX, Acknowledgement, Delivery, Rejection
+from kvstore.server.api.rest.queue_documents import Delivery, Rejection
 from kvstore.server.api.rest.run_documents import ForkRun, PutSchedule, SignalRun, StartRun
+from kvstore.server.api.rest.txn_actions import AckOp, SignalOp, StartOp
 from kvstore.server.api.rest.txn_document import NUMBERS, OPERATORS
 from kvstore.server.meta.archives import ArchiveReport, RestoredFrom
 from kvstore.server.meta.settings import Thresholds
@@ -79,7 +80,7 @@ def schemas(limits: Limits) -> Json:
         **_batch_schemas(limits),
         **_txn_schemas(limits),
         **_lease_schemas(),
-        **_queue_schemas(_txn_schemas(limits)),
+        **_queue_schemas(),
         **_workflow_schemas(),
         **_struct_schemas(
             NewCredential, CredentialUpdate, Rotation, PolicyDocument, ArchiveReport, RestoredFrom, SiteChange, Opening
@@ -124,24 +125,21 @@ def _struct_schemas(*structs: type[msgspec.Struct]) -> Json:
     return schemas
 
 
-def _queue_schemas(txn: Json) -> Json:
+def _queue_schemas() -> Json:
     flag, value, fence = {"type": "boolean"}, _binary("value"), _binary("fence")
     message = _object({"id": _TEXT, "attempt": _COUNT, "receipt": _TEXT}, value | fence)
     name = {**_TEXT, "minLength": 1}
-    options = {"delay": {"type": "number", "minimum": 0, "maximum": SECONDS_MAX}, "dedup_id": name, "key": _TEXT}
-    lists = {"ack": "Acknowledgement", "enqueue": "NewMessage"}
-    parts = {part: {**_array(reference(one)), "maxItems": TXN_MESSAGES_MAX} for part, one in lists.items()}
-    ids = {**_array(_TEXT), "description": "Of the messages in `enqueue`, or of those that they duplicate."}
+    seconds = {"type": "number", "minimum": 0, "maximum": SECONDS_MAX}
+    partitions = {"type": "integer", "minimum": 1, "maximum": PARTITIONS_MAX}
+    options = {"delay": seconds, "dedup_id": name, "key": _TEXT, "dedup_window": seconds, "partitions": partitions}
     return {
-        **_struct_schemas(Delivery, Rejection, Acknowledgement),
+        **_struct_schemas(Delivery, Rejection, AckOp),
         "Enqueued": _object({"id": _TEXT, "created": {**flag, "description": "False for a known dedup_id."}}),
         "QueueMessage": {**message, "allOf": [_one_of(*value), _one_of(*fence)]},
         "Acknowledged": _object({"id": _TEXT, "deleted": {**flag, "description": "False if it was already gone."}}),
         "Rejected": _object({"id": _TEXT, "retried": {**flag, "description": "False if it is now a dead letter."}}),
         "Extended": _object({"id": _TEXT, "visibility": {"type": "number"}}),
-        "NewMessage": {**_object({"queue": name}, value | options), **_one_of(*value)},
-        "QueueTxn": _object({}, {part: txn["Txn"]["properties"][part] for part in ("compare", "then")} | parts),
-        "QueueTxnDone": _object({**txn["TxnDone"]["properties"], "ids": ids}),
+        "EnqueueOp": {**_object({"op": {"const": "enqueue"}, "queue": name}, value | options), **_one_of(*value)},
         "QueueCounts": _object(dict.fromkeys(("ready", "delayed", "claimed", "dead"), _COUNT)),
         "DeadLetter": {**_object({"id": _TEXT, "attempts": _COUNT, "error": _TEXT}, value), **_one_of(*value)},
         "DeadLetterPage": _object({"letters": _array(reference("DeadLetter")), "cursor": {"type": ["string", "null"]}}),
@@ -154,7 +152,7 @@ def _workflow_schemas() -> Json:
     flag = {"type": "boolean"}
     return {
         **_struct_schemas(StartRun, SignalRun, ForkRun, RunPage, RunDetail, PutSchedule, SchedulePage, ScheduleDetail),
-        **_struct_schemas(StreamPage, StreamEnd),
+        **_struct_schemas(StreamPage, StreamEnd, SignalOp, StartOp),
         "StreamMessage": {
             "anyOf": [reference(name) for name in ("StreamEvent", "StreamEnd", "Problem")],
             "description": "The JSON in the `data` of one server-sent event: `value` or `retry`, `end`, or `error`.",
@@ -305,13 +303,15 @@ def _txn_schemas(limits: Limits) -> Json:
     value, bounds = _binary("value"), _binary("prefix", "start", "end")
     targets: Json = {**value, **{name: number for name in NUMBERS}, "absent": flag}
     limit = {**number, "minimum": 1, "maximum": limits.scan_keys_max}
-    operations = map(reference, ("TxnPutOp", "IncrOp", "DeleteOp", "GetOp", "ScanOp", "DeleteRangeOp"))
+    operations = [*map(reference, ("TxnPutOp", "IncrOp", "DeleteOp", "GetOp", "ScanOp", "DeleteRangeOp"))]
+    actions = map(reference, ("EnqueueOp", "AckOp", "SignalOp", "StartOp"))
     branch = {**_array(*operations), "maxItems": TXN_OPERATIONS_MAX}
     results = _array(
         {"type": "null"},
         reference("Found"),
         _object({"revision": _COUNT}, {"deleted": _COUNT}),
         _object({"items": _array(reference("KeyValue")), "more": flag}),
+        _object({"id": _TEXT}, {"created": flag, "signal_id": _TEXT}),
     )
     failed = {"type": ["integer", "null"], "description": "The index of the first condition that did not hold."}
     wanted = {**flag, "description": "If false, no results are returned, and a commit across shards responds sooner."}
@@ -320,7 +320,7 @@ def _txn_schemas(limits: Limits) -> Json:
             {},
             {
                 "compare": _array(reference("Compare"), reference("RangeIs")),
-                "then": branch,
+                "then": branch | _array(*operations, *actions),
                 "else": branch,
                 "results": wanted,
             },

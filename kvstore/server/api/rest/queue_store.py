@@ -12,6 +12,7 @@ from contextlib import asynccontextmanager, closing, suppress
 from copy import copy
 from functools import partial
 from math import inf
+from typing import cast
 
 import msgspec
 
@@ -20,7 +21,7 @@ from kvstore.base.key_ranges import prefix_end
 from kvstore.base.limits import DEADLINE_MS_MAX, SCAN_KEYS_MAX
 from kvstore.base.position import Position
 from kvstore.base.versions import Feature
-from kvstore.operations import Condition, Item, Page, Put, ReadOperation, Result, Txn, TxnDone, TxnOperation
+from kvstore.operations import Condition, Found, Get, Item, Page, Put, ReadOperation, Result, Txn, TxnDone, TxnOperation
 from kvstore.operations.snapshots import (
     SNAPSHOT_TTL_MS,
     KeepHistory,
@@ -78,6 +79,7 @@ class QueueStore:
         self.has_written = False
         self._ranges = ranges
         self._has_begun = False
+        self._deadline = inf
         self._key: _Key | None = None
 
     def keyed(self, session: Session, request: object) -> QueueStore:
@@ -86,12 +88,34 @@ class QueueStore:
         store._key = _Key(session, request) if session.id else None
         return store
 
+    def start_deadline(self) -> None:
+        """From now on, the timeout applies to all steps together."""
+        self._deadline = asyncio.get_running_loop().time() + self.timeout_ms / 1_000
+
+    async def recall(self, anchor: bytes) -> Result:
+        """What the shard of `anchor` has stored for the next transaction of a keyed store, or None."""
+        if (key := self._key) is None:
+            return None
+        recall = partial(self.service.recall, self.keyspace, key.seq, anchor, session=key.session.id)
+        return await self._in_turn(lambda left_ms: recall(timeout_ms=left_ms, request=key.request))
+
+    def pass_over(self) -> None:
+        """Continue after the transaction that was recalled."""
+        assert self._key is not None
+        self._key.seq += 1
+
     def time(self) -> float:
         return self.service.stamp_ms() / 1_000
 
     async def get(self, key: bytes, /) -> bytes | None:
         found = await self._in_turn(lambda left_ms: self._step(left_ms).get_record(key))
         return None if found is None else found.value
+
+    async def get_records(self, keys: list[bytes]) -> list[Found | None]:
+        """The keys must be of one key group, which no shard boundary divides."""
+        query = partial(self.service.query, self.keyspace, [Get(0, key) for key in keys])
+        results, _, _ = await self._in_turn(lambda left_ms: query(timeout_ms=left_ms))
+        return [cast(Found | None, single([one])) for one in results]
 
     async def scan_page(
         self,
@@ -169,7 +193,9 @@ class QueueStore:
 
     async def _in_turn[T](self, step: Callable[[int], Awaitable[T]]) -> T:
         """The rate limit refuses only a request's first step. Later ones wait, or a long request could never end."""
-        left_ms = self.timeout_ms
+        left_ms = int(min(self.timeout_ms, (self._deadline - asyncio.get_running_loop().time()) * 1_000))
+        if left_ms < 1:
+            raise Timeout("the request did not finish in time; raise timeout_ms", definite=True)
         while True:
             try:
                 result = await step(left_ms)

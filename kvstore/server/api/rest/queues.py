@@ -7,26 +7,24 @@ Invariant: a node keeps nothing about a delivery. Its receipt works on every nod
 from contextlib import aclosing
 from dataclasses import asdict
 from functools import partial
-from typing import Any, cast
+from typing import cast
 
 import msgspec
 from aiohttp import web
-from msgspec import UNSET, UnsetType
+from msgspec import UNSET
 
 from kvstore.base.errors import Invalid, KVError, Timeout
 from kvstore.base.key_ranges import prefix_end
 from kvstore.base.limits import KIB, STAMP_AHEAD_MS_MAX, Limits
-from kvstore.operations import Txn, check_value
-from kvstore.queues.control import NewMessage, QueueControl, Stamps
+from kvstore.queues.control import QueueControl, Stamps
 from kvstore.queues.messages import MICROSECONDS, ClaimLost, Message
 from kvstore.queues.partition import PAGE_KEYS
 from kvstore.queues.receipts import read_receipt, receipt_of
 from kvstore.queues.settings import DEFAULTS, SECONDS_MAX, Settings
 from kvstore.runs.limits import WAIT_SECONDS_MAX
 from kvstore.server.api.http.body import BodyReader, decode_document, send_continue
-from kvstore.server.api.http.encoding import Format, document, format_of
+from kvstore.server.api.http.encoding import document, format_of
 from kvstore.server.api.http.identity import caller_of
-from kvstore.server.api.http.large_documents import results_document
 from kvstore.server.api.rest.arguments import (
     Session,
     decode_name,
@@ -43,11 +41,7 @@ from kvstore.server.api.rest.arguments import (
 from kvstore.server.api.rest.conditions import refuse_conditions
 from kvstore.server.api.rest.queue_claims import Claims
 from kvstore.server.api.rest.queue_documents import (
-    JSON_QUEUE_TXN,
-    PACKED_QUEUE_TXN,
     SETTINGS,
-    TXN_MESSAGES_MAX,
-    Addition,
     Delivery,
     Rejection,
     letter_document,
@@ -55,14 +49,11 @@ from kvstore.server.api.rest.queue_documents import (
     settings_in,
 )
 from kvstore.server.api.rest.queue_store import QueueStore
-from kvstore.server.api.rest.queue_txn import commit
 from kvstore.server.api.rest.ranges import RangeEndpoint
 from kvstore.server.api.rest.run_requests import PAGE_DEFAULT
-from kvstore.server.api.rest.txn_document import OBJECTS_MAX, Document, done_document, txn_of
 from kvstore.server.api.rest.watch import WatchEndpoint
 from kvstore.server.meta.policy import Access
 from kvstore.server.service.protocol import DataService
-from kvstore.server.state.session import result_weight
 
 SETTLEMENT_BYTES_MAX = 256 * KIB  # a long stack trace is cut off, not refused
 
@@ -82,19 +73,19 @@ class QueueEndpoint:
 
     async def enqueue(self, request: web.Request) -> web.Response:
         store, query = self._begin(request, "delay", "dedup_id", "key", *SETTINGS)
-        queue = self._queue(store, _name(request), "write", settings_in(query, DEFAULTS))
+        queue = self.queue(store, _name(request), "write", settings_in(query, DEFAULTS))
         delay, dedup_id, key = seconds_in(query, "delay", SECONDS_MAX), query.get("dedup_id"), query.get("key")
         session, bytes_max = self._session(request, "enqueue", queue.name), self._limits_of(store).value_bytes_max
         if "Expect" in request.headers and self._limits.value_bytes_max < (request.content_length or 0) <= bytes_max:
             await send_continue(request)
         value = await self._bodies.read(request, bytes_max, "message")
-        new = await queue.new_message(store, value, delay, dedup_id, _route(key, dedup_id, session.id))
+        new = await queue.new_message(store, value, delay, dedup_id, route_of(key, dedup_id, session.id))
         added = await queue.add(store.keyed(session, (value, delay, dedup_id, key)), new, recalls=bool(session.id))
         return document(request, added._asdict())
 
     async def claim(self, request: web.Request) -> web.Response:
         store, query = self._begin(request, "wait", *SETTINGS)
-        queue = self._queue(store, _name(request), "write", settings_in(query, DEFAULTS))
+        queue = self.queue(store, _name(request), "write", settings_in(query, DEFAULTS))
         wait = wait_in(query, WAIT_SECONDS_MAX)
         await self._bodies.require_empty(request)
         if (message := await self.claims.claim(request, store, queue, wait)) is None:
@@ -126,38 +117,13 @@ class QueueEndpoint:
         await queue.extend(store, message)
         return document(request, {"id": message.id, "visibility": queue.settings.visibility})
 
-    async def txn(self, request: web.Request) -> web.StreamResponse:
-        store, query = self._begin(request, *SETTINGS)
-        session, settings, limits = self._session(request, "txn"), settings_in(query, DEFAULTS), self._limits_of(store)
-        data = await self._bodies.read(request, self._limits.request_bytes_max, "transaction")
-        body = decode_document(
-            data, request.content_type, "transaction", json=JSON_QUEUE_TXN, packed=PACKED_QUEUE_TXN,
-            objects_max=OBJECTS_MAX,
-        )  # fmt: skip
-        if not 1 <= len(body.ack) + len(body.enqueue) <= TXN_MESSAGES_MAX:
-            raise Invalid(f"a transaction needs 1 to {TXN_MESSAGES_MAX} messages in ack and enqueue together")
-        slices, txn = self._service.slices(store.keyspace), Txn(0, [], [])
-        if body.compare or body.then:
-            steps = txn_of(Document(compare=body.compare, then=body.then), limits)
-            txn = await self._bodies.parse(request, len(data), steps, slices)
-        names = dict.fromkeys(one.queue for one in (*body.ack, *body.enqueue))
-        queues = {name: self._queue(store, name.encode(), "write", settings) for name in names}
-        acks = [
-            (queues[one.queue], read_receipt(store.keyspace, one.queue.encode(), one.receipt)[0]) for one in body.ack
-        ]
-        new = [await _new_message(store, queues[one.queue], one, session, limits) for one in body.enqueue]
-        done, ids = await commit(store.keyed(session, data), txn, acks, new)
-        weight = result_weight(done)
-        answer = await slices.holding(weight).run(done_document(done, packed=format_of(request) is Format.MSGPACK))
-        return await results_document(request, store.keyspace, answer | {"ids": ids}, weight)
-
     async def counts(self, request: web.Request) -> web.Response:
         store, _ = self._begin(request)
-        return document(request, asdict(await self._queue(store, _name(request), "read").counts(store)))
+        return document(request, asdict(await self.queue(store, _name(request), "read").counts(store)))
 
     async def dead_letters(self, request: web.Request) -> web.Response:
         store, query = self._begin(request, "limit", "cursor")
-        queue = self._queue(store, _name(request), "read")
+        queue = self.queue(store, _name(request), "read")
         limit = integer_in(query, "limit", PAGE_DEFAULT, low=1, high=PAGE_KEYS)
         after = query["cursor"].decode("latin-1") if "cursor" in query else None
         letters, left, cursor = [], self._limits.scan_bytes_max, None
@@ -180,7 +146,7 @@ class QueueEndpoint:
 
     async def _remove_dead(self, request: web.Request, *, purge: bool) -> int:
         store, query = self._begin(request, "id", "all")
-        queue = self._queue(store, _name(request), "write")
+        queue = self.queue(store, _name(request), "write")
         if flag_in(query, "all") == ("id" in query):
             raise Invalid("specify either a dead letter's id, or all=true")
         await self._bodies.require_empty(request)
@@ -197,10 +163,12 @@ class QueueEndpoint:
         query = query_of(request, frozenset({*parameters, "timeout_ms"}))
         if request.method == "POST":
             refuse_conditions(request)
-        service = self._service.acting_for(caller_of(request))
-        return QueueStore(service, self._ranges, keyspace, timeout_of(request, query, self._limits)), query
+        return self.store(request, keyspace, timeout_of(request, query, self._limits)), query
 
-    def _queue(self, store: QueueStore, name: bytes, access: Access, settings: Settings = DEFAULTS) -> QueueControl:
+    def store(self, request: web.Request, keyspace: str, timeout_ms: int) -> QueueStore:
+        return QueueStore(self._service.acting_for(caller_of(request)), self._ranges, keyspace, timeout_ms)
+
+    def queue(self, store: QueueStore, name: bytes, access: Access, settings: Settings = DEFAULTS) -> QueueControl:
         """A caller that lacks the grant is refused now, not once a message arrives."""
         if self._stamps.last > (store.time() + STAMP_AHEAD_MS_MAX / 1_000) * MICROSECONDS:
             self._stamps = Stamps()  # the clock has gone back, and every delay would be too long by as much
@@ -213,7 +181,7 @@ class QueueEndpoint:
     ) -> tuple[QueueStore, QueueControl, Message, T]:
         """The request's settings override those of the claim."""
         store, query = self._begin(request, *SETTINGS)
-        queue = self._queue(store, _name(request), "write")
+        queue = self.queue(store, _name(request), "write")
         data = await self._bodies.read(request, SETTLEMENT_BYTES_MAX, "body")
         body = cast(T, decode_document(data, request.content_type, "body", json=kind, packed=kind))
         message, claimed_with = read_receipt(store.keyspace, queue.name, body.receipt)
@@ -230,21 +198,9 @@ class QueueEndpoint:
         return self._limits.raised_to(self._service.max_request_bytes(store.keyspace))
 
 
-async def _new_message(
-    store: QueueStore, queue: QueueControl, one: Addition[Any], session: Session, limits: Limits
-) -> NewMessage:
-    check_value(value := one.payload(), limits)
-    dedup_id = _encoded(one.dedup_id)
-    return await queue.new_message(store, value, one.delay, dedup_id, _route(_encoded(one.key), dedup_id, session.id))
-
-
-def _route(key: bytes | None, dedup_id: bytes | None, session: bytes) -> bytes | None:
+def route_of(key: bytes | None, dedup_id: bytes | None, session: bytes) -> bytes | None:
     """A retry must choose the same partition, whose shard remembers the session."""
     return session if session and key is None and dedup_id is None else key
-
-
-def _encoded(text: str | UnsetType) -> bytes | None:
-    return None if text is UNSET else text.encode()
 
 
 def _name(request: web.Request) -> bytes:

@@ -7,6 +7,7 @@ import msgspec
 from msgspec.structs import replace
 
 from kvstore.base.errors import Invalid
+from kvstore.base.limits import MIB
 from kvstore.runs import envelope, json_numbers, records
 from kvstore.runs.errors import NeverPublished, NotPublishedYet
 from kvstore.runs.limits import (
@@ -29,6 +30,7 @@ from kvstore.runs.store import Store
 from kvstore.runs.tags import checked_tags
 from kvstore.runs.views import to_json, value_of
 
+BODY_BYTES_MAX = MIB  # JSON is larger than the stored payload
 DECODED_BYTES_MAX = 2 * PAYLOAD_BYTES_MAX  # the input and result come first, so they always fit
 _ENTRIES_PER_TURN = 250
 

@@ -6,7 +6,7 @@ from aiohttp import web
 
 from kvstore.base.clock import SystemClock
 from kvstore.base.errors import Invalid
-from kvstore.base.limits import MIB, STAMP_AHEAD_MS_MAX, Limits
+from kvstore.base.limits import STAMP_AHEAD_MS_MAX, Limits
 from kvstore.runs import json_numbers
 from kvstore.runs.keys import ROOT, prefix_end
 from kvstore.server.api.http.body import BodyReader, decode_document
@@ -20,12 +20,12 @@ from kvstore.server.api.rest.arguments import (
 from kvstore.server.api.rest.conditions import refuse_conditions
 from kvstore.server.api.rest.keyed_runs import KeyedRunStore
 from kvstore.server.api.rest.ranges import RangeEndpoint
+from kvstore.server.api.rest.run_documents import BODY_BYTES_MAX
 from kvstore.server.api.rest.run_store import RunSource
 from kvstore.server.meta.policy import Access
 from kvstore.server.service.protocol import DataService
 
 PAGE_DEFAULT = 100
-BODY_BYTES_MAX = MIB  # JSON is larger than the stored payload
 
 
 class RunRequests:
@@ -36,10 +36,7 @@ class RunRequests:
         self._bodies = bodies
 
     def _now(self) -> int:
-        """The time that workers go by. It trails a little, so the local clock is used if it confirms that."""
-        local = SystemClock().wall_ms() + self._service.time_corrections.last.offset_ms
-        stamp = self._service.stamp_ms()
-        return local if 0 < local - stamp <= STAMP_AHEAD_MS_MAX else stamp
+        return now_of(self._service)
 
     def _begin(
         self, request: web.Request, access: Access, *parameters: str, **repeated: list[bytes]
@@ -62,6 +59,13 @@ class RunRequests:
             data, request.content_type, "body", json=kind, packed=kind, float_hook=json_numbers.parse
         )
         return cast(T, body)
+
+
+def now_of(service: DataService) -> int:
+    """The time that workers go by. It trails a little, so the local clock is used if it confirms that."""
+    local = SystemClock().wall_ms() + service.time_corrections.last.offset_ms
+    stamp = service.stamp_ms()
+    return local if 0 < local - stamp <= STAMP_AHEAD_MS_MAX else stamp
 
 
 def text_of(data: bytes, what: str) -> str:

@@ -4,9 +4,11 @@ A transaction's failed compare is a 200 response, because `else` has run. A batc
 """
 
 from functools import partial
+from typing import Any
 
 from aiohttp import web
 
+from kvstore.base.errors import Invalid
 from kvstore.base.limits import Limits
 from kvstore.operations import (
     BatchDone,
@@ -23,6 +25,8 @@ from kvstore.server.api.rest.call import RestCall
 from kvstore.server.api.rest.conditions import refuse_conditions
 from kvstore.server.api.rest.fence import fence_in
 from kvstore.server.api.rest.kv import mismatch
+from kvstore.server.api.rest.queues import QueueEndpoint
+from kvstore.server.api.rest.txn_actions import ActionTxn, decode_actions, kinds_with_actions
 from kvstore.server.api.rest.txn_document import (
     JSON_BATCH,
     JSON_DOCUMENT,
@@ -34,6 +38,7 @@ from kvstore.server.api.rest.txn_document import (
     result_document,
     txn_of,
 )
+from kvstore.server.api.rest.txn_request import ActionRequest
 from kvstore.server.resources.long_work import Steps
 from kvstore.server.service.protocol import DataService
 from kvstore.server.state.session import result_weight
@@ -42,7 +47,8 @@ _PARAMETERS = frozenset({"fence", "timeout_ms"})
 
 
 class TxnEndpoint:
-    def __init__(self, service: DataService, *, limits: Limits, bodies: BodyReader) -> None:
+    def __init__(self, service: DataService, queues: QueueEndpoint, *, limits: Limits, bodies: BodyReader) -> None:
+        self._queues = queues
         self._service = service
         self._limits = limits
         self._bodies = bodies
@@ -52,17 +58,29 @@ class TxnEndpoint:
         query = query_of(request, _PARAMETERS)
         refuse_conditions(request)
         session, fence = session_of(request, keyspace, self._service.time_corrections), fence_in(query)
-        call = RestCall(self._service, request, keyspace, timeout_of(request, query, self._limits))
+        timeout_ms = timeout_of(request, query, self._limits)
         body = await self._bodies.read(request, self._limits.request_bytes_max, "transaction")
-        limits = self._limits.raised_to(self._service.max_request_bytes(keyspace))
-        steps = decode_txn(body, request.content_type, limits)
-        txn = await self._bodies.parse(request, len(body), steps, self._service.slices(keyspace))
-        txn.seq = session.seq
-        done = unfenced(await call.write(fenced(txn, fence), session), fence)
-        done = done if txn.results else TxnDone(done.failed, [])  # within one shard, it has them anyway
-        encoding = done_document(done, packed=format_of(request) is Format.MSGPACK)
+        limits, slices = (
+            self._limits.raised_to(self._service.max_request_bytes(keyspace)),
+            self._service.slices(keyspace),
+        )
+        given = await self._bodies.parse(request, len(body), decode_txn(body, request.content_type, limits), slices)
+        actions: dict[int, dict[str, Any]] = {}
+        if isinstance(given, Txn):
+            txn, given.seq = given, session.seq
+            call = RestCall(self._service, request, keyspace, timeout_ms)
+            done = unfenced(await call.write(fenced(txn, fence), session), fence)
+        else:
+            txn, store = given.txn, self._queues.store(request, keyspace, timeout_ms)
+            done, actions = await ActionRequest(request, body, store, session, self._queues).commit(
+                given, fence, limits
+            )
+        if not txn.results:  # within one shard, it has them anyway
+            done, actions = TxnDone(done.failed, []), {}
         weight = result_weight(done)
-        answer = await self._service.slices(keyspace).holding(weight).run(encoding)
+        answer = await slices.holding(weight).run(done_document(done, packed=format_of(request) is Format.MSGPACK))
+        for place, result in actions.items():
+            answer["results"].insert(place, result)
         return await results_document(request, keyspace, answer, weight)
 
     async def batch(self, request: web.Request) -> web.StreamResponse:
@@ -89,12 +107,17 @@ class TxnEndpoint:
         return await results_document(request, keyspace, answer, weight, etag=result.revision)
 
 
-def decode_txn(body: bytes, content_type: str, limits: Limits) -> Steps[Txn]:
+def decode_txn(body: bytes, content_type: str, limits: Limits) -> Steps[Txn | ActionTxn]:
     """Raises only Invalid or TooLarge."""
-    given = decode_document(
-        body, content_type, "transaction", json=JSON_DOCUMENT, packed=PACKED_DOCUMENT, objects_max=OBJECTS_MAX
-    )
-    return (yield from txn_of(given, limits))
+    try:
+        given = decode_document(
+            body, content_type, "transaction", json=JSON_DOCUMENT, packed=PACKED_DOCUMENT, objects_max=OBJECTS_MAX
+        )
+        return (yield from txn_of(given, limits))
+    except Invalid:
+        if not (kinds := kinds_with_actions(body, content_type)):
+            raise
+    return (yield from decode_actions(body, content_type, kinds, limits))
 
 
 def decode_batch(body: bytes, content_type: str, limits: Limits) -> Steps[list[BatchStep]]:

@@ -27,6 +27,7 @@ from kvstore.server.resources.long_work import Steps
 Number = Literal["mod_revision", "create_revision", "version", "lease"]
 NUMBERS: tuple[Number, ...] = get_args(Number)
 OPERATORS = ("==", "!=", "<", ">")
+ACTIONS = ("enqueue", "ack", "signal", "start")  # see txn_actions.py
 OBJECTS_MAX = 2 * TXN_READ_KEYS_MAX + 2 * TXN_OPERATIONS_MAX  # conditions, the keys that they list, and both branches
 _BOUNDS = ("prefix", "start", "end")
 _CAS_CONDITIONS = ("revision", "expected", "absent")
@@ -129,11 +130,21 @@ def _each[T](
             if "keys" in fields:
                 fields["keys"] = yield from _each("keys", fields["keys"], _listed_key, TXN_READ_KEYS_MAX)
                 yield None
-            converted.append(convert(fields))
-            if fields:
-                raise Invalid(f"{', '.join(fields)} cannot be combined with the other fields")
+            converted.append(_using_all(fields, convert))
         except (Invalid, TooLarge) as error:
             raise type(error)(f"{place.format(name, index)}: {error.message}") from None
+    return converted
+
+
+def operation_of(given: msgspec.Struct) -> ops.TxnOperation:
+    """Convert one entry of `then`. Raises only Invalid or TooLarge."""
+    return _using_all(_fields(given), _operation)
+
+
+def _using_all[T](fields: _Fields, convert: Callable[[_Fields], T]) -> T:
+    converted = convert(fields)
+    if fields:
+        raise Invalid(f"{', '.join(fields)} cannot be combined with the other fields")
     return converted
 
 
@@ -229,7 +240,10 @@ def _operation(fields: _Fields) -> ops.TxnOperation:
             check_named_range(fields, everything=fields.pop("all", False))
             return ops.DeleteRange(0, *_range(fields))
         case other:
-            raise Invalid(f"unknown op {other[:16]!r}: expected put, incr, delete, get, scan or delete_range")
+            raise Invalid(
+                f"unknown op {other[:16]!r}: expected put, incr, delete, get, scan or delete_range, "
+                f"or in then also {', '.join(ACTIONS)}"
+            )
 
 
 def _batch_operation(limits: Limits, fields: _Fields) -> BatchStep:

@@ -83,7 +83,7 @@ class WorkflowEndpoint(RunRequests):
     async def start(self, request: web.Request) -> web.Response:
         store, _ = self._begin(request, "write")
         default_id, body = _default_id(request), await self._body(request, StartRun)
-        run = self._new_run(request, body.id or default_id, body)
+        run = run_of(request, body.id or default_id, body, self._now())
         start = partial(control.start, store, run, body.payload(), reuse_id=body.reuse_id)
         session = _session(request, "start", run.id, run.name)
         created = await store.once(session, run.id, start, repeated=False, writes=RunKeys(run.id).input)
@@ -96,7 +96,7 @@ class WorkflowEndpoint(RunRequests):
         if isinstance(body.start, StartRun):
             if (body.start.id or run_id) != run_id:
                 raise Invalid("the id in start differs from the one in the path: omit it")
-            start = self._new_run(request, run_id, body.start), body.start.payload()
+            start = run_of(request, run_id, body.start, self._now()), body.start.payload()
         send = partial(control.signal, store, run_id, body.name, body.payload(), signal_id=signal_id, now=self._now())
         send = partial(send, start=start, reuse_id=isinstance(body.start, StartRun) and body.start.reuse_id)
         session = _session(request, "signal", run_id, signal_id)
@@ -137,9 +137,10 @@ class WorkflowEndpoint(RunRequests):
             deleted = await control.delete(store, run_id, now=self._now(), force=flag_in(query, "force"))
         return document(request, {"id": run_id, "deleted": deleted})
 
-    def _new_run(self, request: web.Request, run_id: str, body: StartRun) -> Run:
-        run = replace(new_run(run_id, body.name, nonce=secrets.token_hex(8), now=self._now()), noted=True)
-        return body.options().apply(replace(run, trace=_trace(request)))
+
+def run_of(request: web.Request, run_id: str, body: StartRun, now: int) -> Run:
+    run = replace(new_run(run_id, body.name, nonce=secrets.token_hex(8), now=now), noted=True)
+    return body.options().apply(replace(run, trace=_trace(request)))
 
 
 def _trace(request: web.Request) -> str:

@@ -6,8 +6,8 @@ from itertools import islice, product
 import pytest
 
 from kvstore.client import TooLarge
-from kvstore.client.features.workspace import Cursor, Workspace
 from kvstore.operations import Compare, Delete, DeleteRange, Found, Item, Page, Put, RangeIs
+from kvstore.operations.workspace import Cursor, Workspace
 
 KEYS = sorted(bytes(key) for size in (1, 2) for key in product(b"\0a\xff", repeat=size))
 
