@@ -320,6 +320,8 @@ async def test_a_revoked_token_ends_its_waits_and_takes_nothing(api, queue):
 async def test_at_the_quota_consumers_continue_and_repeats_get_their_outcome(api):
     queue = await tenant(api, quota_bytes=1 << 30)
     keyed, deduplicated = await queue.ok(data="keyed", key="k"), await queue.ok("?dedup_id=d", data="d")
+    enqueue = {"op": "enqueue", "queue": queue.name, "value": "m"}
+    committed = await queue.txn(enqueue, key="k")
     assert await api.status("root", "PATCH", f"/v1/keyspaces/{queue.keyspace}", json={"quota_bytes": 1}) == 200
     async with asyncio.timeout(30):
         while (await queue.call(data="filler"))[0] != 507:  # noqa: ASYNC110
@@ -327,6 +329,10 @@ async def test_at_the_quota_consumers_continue_and_repeats_get_their_outcome(api
     assert await queue.ok(data="keyed", key="k") == keyed
     for key in (None, "new"):
         assert await queue.ok("?dedup_id=d", data="d", key=key) == deduplicated | {"created": False}
+    assert (committed[0], await queue.txn(enqueue, key="k")) == (200, committed)
+    assert (await queue.txn(enqueue))[0] == 507
+    ack = {"op": "ack", "queue": queue.name, "receipt": (await queue.ok("/claim"))["receipt"]}
+    assert (await queue.txn({"op": "put", "key": "effect", "value": "v"}, ack, enqueue))[0] == 200
     for action in ("nack", "ack"):
         message = await queue.ok("/claim")
         assert [(await queue.settle(one, message, key="k"))[0] for one in ("extend", action)] == [200, 200]

@@ -11,6 +11,7 @@ from kvstore.recipes import Queue
 from kvstore.runs import control
 from kvstore.runs.keys import RunKeys
 from kvstore.runs.store import read_inbox
+from kvstore.server.api.rest import txn_plan
 from kvstore.server.api.rest.txn_attempts import Attempts
 from kvstore.workflows import Worker, Workflows, wait_signal, workflow
 from tests.server.service.secured import secured, token
@@ -191,6 +192,13 @@ async def test_a_full_run_learns_of_a_refusal_only_if_the_conditions_hold(trip, 
     assert (await trip.txn(trip.signal(), trip.incr))[0] == 413
     assert await trip.kv.get(RunKeys(trip.id).refused) is not None
     assert await trip.effects() == (1, 1, 0)
+
+
+async def test_a_plan_reads_a_bounded_amount(trip, monkeypatch):
+    await trip.results(start := trip.start("x" * 2_000))
+    monkeypatch.setattr(txn_plan, "READ_BYTES_MAX", 2_000)
+    assert (await trip.txn(trip.incr, start))[0] == 413
+    assert await trip.effects() == (0, 0, 0)
 
 
 async def test_results_can_be_omitted(trip):

@@ -9,6 +9,8 @@ import asyncio
 from collections.abc import Iterable, Iterator, Sequence
 from typing import Any, NamedTuple, Protocol
 
+from kvstore.base.errors import TooLarge
+from kvstore.base.limits import MIB
 from kvstore.operations import Condition, Delete, DeleteRange, Found, Get, Put, Result, TxnOperation
 from kvstore.operations.workspace import Workspace
 from kvstore.queues.control import NewMessage, QueueControl, id_in
@@ -17,6 +19,10 @@ from kvstore.runs import control, inputs, records
 from kvstore.runs.keys import RunKeys
 from kvstore.runs.transitions import Transition
 from kvstore.server.api.rest.queue_store import QueueStore
+
+READ_BYTES_MAX = (
+    16 * MIB
+)  # a small request could name a thousand runs with large inputs, and a plan keeps what it reads
 
 
 class Plan:
@@ -27,6 +33,7 @@ class Plan:
         self.workspace = Workspace()
         self.notes: list[Transition] = []  # to commit if the request fails with the error that ended this plan
         self._store = store
+        self._read_bytes = 0
         self._nothing = Get(0, anchor)
         self._last: list[TxnOperation] = []
 
@@ -34,6 +41,9 @@ class Plan:
         if missing := list(filter(self.workspace.needs, keys)):
             for key, record in zip(missing, await self._store.get_records(missing), strict=True):
                 self.workspace.learn(key, record)
+                self._read_bytes += 0 if record is None else len(record.value)
+            if self._read_bytes > READ_BYTES_MAX:
+                raise TooLarge(f"the transaction must read more than {READ_BYTES_MAX} bytes of its runs; divide it")
         await asyncio.sleep(0)  # a local read may finish without yielding
 
     def read(self, key: bytes) -> Found | None:
