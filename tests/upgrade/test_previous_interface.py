@@ -14,6 +14,8 @@ pytestmark = pytest.mark.slow
 
 REMOVED = (
     "kvstore.client.NodeTooOld",
+    "kvstore.recipes.ConsumerLoop.__init__",
+    "kvstore.recipes.View.__init__",
     "Node.host",
     "Node.make_gossip(host)",
     "Node.wait_stopped",

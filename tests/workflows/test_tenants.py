@@ -302,11 +302,12 @@ async def test_one_keeper_renews_the_leases_of_all_tenants(tmp_path):
         async with Worker(kv, [stalling, whose], keyspaces="t-*", lease_ttl=3) as worker:
             for tenant in tenants:
                 await execute(kv, tenant.keyspace)
+            (keeper,) = (one for one in psutil.Process().children() if "keeper.py" in " ".join(one.cmdline()))
+            await until(keeper.net_connections)  # on a busy machine, it can take longer to start than the leases last
             before = [set(await queries.workers(tenant)) for tenant in tenants]
             await execute(kv, "t-a", stalling)
             assert [set(await queries.workers(tenant)) for tenant in tenants] == before
             assert metric(worker, "leases_lost_total", keyspace="t-*") == 0
-            assert sum("keeper.py" in " ".join(one.cmdline()) for one in psutil.Process().children()) == 1
 
 
 def test_the_command_checks_every_keyspace_that_it_is_given(tmp_path, monkeypatch):

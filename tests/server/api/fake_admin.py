@@ -211,7 +211,8 @@ class FakeTenants:
         return {**self._limits, "used_bytes": 2_048, "overdrafts_used_up": [], "alarms": [], **rates, **counts}
 
     async def update(self, name: str, changes: dict[str, int]) -> dict[str, Any]:
-        self._limits.update({key: value for key, value in changes.items() if key != "disarm"})  # not a setting
+        """Only settings are kept."""
+        self._limits.update({key: value for key, value in changes.items() if key not in ("disarm", "restored_copy")})
         return {"name": name, "number": 1, **self._limits}
 
 

@@ -147,6 +147,7 @@ CROSS_RULES = re.compile(
     "|the id in start differs|a report has only|(prefix|start|end) is empty"
     "|specify either input or args|the payload cannot be stored|the .* bytes after escaping|.* cannot be a run id"
     "|(invalid|the) cron expression|unknown time zone|.* cannot be a schedule name"
+    "|malformed body: an update needs"
     "|the fork's id must|run .* has recorded no step"
     "|the receipt is|the queue was created|the name of a queue|specify either a dead|a message needs either"
     "|(a|the|the value of) tag|there are [0-9]+ tags"
