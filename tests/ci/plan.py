@@ -40,7 +40,7 @@ that takes more than 25 minutes."""
 PARTS = range(1, max(SLOW_PARTS) + 1)
 
 TOOLS = {
-    "chromium": r'"chromium"|from tests\.api\.browsers\b',
+    "chromium": r'"chromium"|from tests\.server\.api\.browsers\b',
     "docker": r"from tests\.compose\b",
     "former_python": r"from tests\.upgrade\.libraries\b",
     "hosts": r"from tests\.deploy\.hosts\b",
@@ -48,7 +48,7 @@ TOOLS = {
     "kubernetes": r'"(kube-apiserver|kubeadm)"|from tests\.deploy\.(control_plane|kubelets)\b',
     "node": r'"npm"',
     "patroni": r'"patroni"',
-    "seaweedfs": r"from tests\.(archive\.s3_server|deploy\.bucket)\b",
+    "seaweedfs": r"from tests\.(backups\.archive\.s3_server|deploy\.bucket)\b",
 }
 """What `.ci/install` adds for the slow tests of a file that matches the pattern."""
 

@@ -108,6 +108,12 @@ def test_a_file_gets_only_the_tools_that_it_names(file, tools):
     assert plan.tools_for(plan.Plan([], slow={f"tests/{file}"}), ROOT) == tools
 
 
+@pytest.mark.parametrize(("module", "tool"), [("browsers", "chromium"), ("s3_server", "seaweedfs")])
+def test_a_tool_follows_its_module_wherever_that_is(module, tool):
+    (path,) = ROOT.glob(f"tests/**/{module}.py")
+    assert re.search(plan.TOOLS[tool], f"from {'.'.join(path.relative_to(ROOT).with_suffix('').parts)} import")
+
+
 def test_every_tool_is_used_and_can_be_installed():
     assert set(plan.TOOLS) <= set(plan.tools_for(plan.full(ROOT, set(plan.SLOW_PARTS)), ROOT))
     assert set(plan.TOOLS) <= set(re.findall(r"^  (\w+)\) ", (ROOT / ".ci/install").read_text(), re.MULTILINE))
