@@ -6,7 +6,6 @@ import threading
 from collections import Counter
 from contextlib import AsyncExitStack
 
-import aiohttp
 import pytest
 from prometheus_client import CollectorRegistry, generate_latest
 
@@ -14,10 +13,10 @@ from kvstore.client import Client, Invalid
 from kvstore.recipes import Queue, QueueCounts, tasks
 from kvstore.recipes.turns import SlotTurn, Turns
 from kvstore.testing import LocalCluster, ThreadedCluster
+from tests.recipes.tenants import ROOT, rest, until
 
 pytestmark = pytest.mark.medium
 
-ROOT = "root-token-of-these-tests-0123456789"
 EMPTY = QueueCounts(0, 0, 0, 0)
 
 
@@ -34,18 +33,6 @@ async def kv(cluster):
             await client.create_keyspace(name)
         yield client
         await until(lambda: not tasks._running & asyncio.all_tasks())
-
-
-async def rest(cluster, method, path, **body):
-    options = {"json": body or None, "headers": {"Authorization": f"Bearer {ROOT}"}, "raise_for_status": True}
-    async with aiohttp.request(method, cluster.endpoints[0] + path, **options) as response:
-        return await response.json()
-
-
-async def until(condition):
-    async with asyncio.timeout(60):
-        while not condition():  # noqa: ASYNC110
-            await asyncio.sleep(0.01)
 
 
 def queue_of(kv, keyspace):
@@ -153,6 +140,7 @@ async def test_a_forbidden_tenant_is_reported_and_stops_no_other(cluster, kv, ca
         Queue(app, "q").consume(handled.append, keyspaces="t-*", concurrency=1),
     ):
         await until(lambda: handled and "cannot open queue 'q' in keyspace 't-a'" in caplog.text)
+    assert [message.keyspace for message in handled] == ["t-b"]
 
 
 @pytest.mark.parametrize("one_loop", [True, False])

@@ -5,7 +5,6 @@ import ctypes
 import threading
 from collections import Counter
 
-import aiohttp
 import psutil
 import pytest
 from click.testing import CliRunner
@@ -17,11 +16,10 @@ from kvstore.recipes import Queue, observe
 from kvstore.runs import queries
 from kvstore.testing import LocalCluster, ProcessCluster, ThreadedCluster
 from kvstore.workflows import Worker, Workflows, current, step, wait_signal, workflow
+from tests.recipes.tenants import ROOT, rest, until
 from tests.workflows.simulated import job, metric
 
 pytestmark = pytest.mark.medium
-
-ROOT = "root-token-of-these-tests-0123456789"
 
 
 @step
@@ -53,18 +51,6 @@ async def kv(cluster):
         for name in ("t-a", "t-b"):
             await client.create_keyspace(name)
         yield client
-
-
-async def rest(cluster, method, path, **body):
-    options = {"json": body or None, "headers": {"Authorization": f"Bearer {ROOT}"}, "raise_for_status": True}
-    async with aiohttp.request(method, cluster.endpoints[0] + path, **options) as response:
-        return await response.json()
-
-
-async def until(condition):
-    async with asyncio.timeout(60):
-        while not condition():  # noqa: ASYNC110
-            await asyncio.sleep(0.01)
 
 
 def runs_of(kv, keyspace):
@@ -142,6 +128,7 @@ async def test_a_suspension_uses_up_no_attempt(cluster, kv, call, monkeypatch):
         await until(
             lambda: metric(worker, "executions_total", keyspace="t-a", workflow="interrupted", outcome="completed")
         )
+    assert (await runs_of(kv, "t-a").describe("r")).status == "completed"
 
 
 @pytest.mark.parametrize("kind", ["step", "handler"])

@@ -1,7 +1,7 @@
 """What a worker serves, and how. It is the same for all its tenants, except for the metrics."""
 
 from collections.abc import Mapping
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 
 from kvstore.runs.records import Limit, WorkerInfo
 from kvstore.workflows import origins
@@ -26,9 +26,6 @@ class Settings:
     def origins(self) -> dict[str, tuple[str, ...]]:
         newest = (versions[max(versions)] for versions in self.catalog.values())
         return {one.name: classes for one in newest if (classes := origins.classes(one.origin))}
-
-    def with_metrics(self, metrics: WorkerMetrics) -> Settings:
-        return replace(self, metrics=metrics)
 
     def registration(self, started_at: int, *, draining: bool = False) -> WorkerInfo:
         """A worker that drains claims no more runs, but its crons still tick."""

@@ -7,6 +7,7 @@ Invariant: each tenant has a task of its own, so none waits for another. A name 
 import asyncio
 from collections.abc import AsyncGenerator, Mapping
 from contextlib import aclosing
+from dataclasses import replace
 from typing import NamedTuple
 
 from kvstore.client import Client, KeyspaceSelection
@@ -88,7 +89,7 @@ class Roster:
             self._served.pop(name).dismissed.set_result(0)
             metrics.remove_tenant(name)
         for place, name in enumerate([name for name in numbers if name not in self._served]):
-            settings = self._settings.with_metrics(metrics.add_tenant(name))
+            settings = replace(self._settings, metrics=metrics.add_tenant(name))
             kv = self._kv.in_keyspace(name)
             tenant = IdlingTenant(kv, settings, self._supervisor, self._slots, self._joins, place * VISIT_SECONDS)
             self._served[name] = one = _Served(numbers[name], tenant, asyncio.get_running_loop().create_future())
