@@ -160,6 +160,11 @@ REASONS: Mapping[str, CodeInfo] = {
         meaning="The id belongs to a workflow run that was started with other arguments.",
         hint="Use another id, or reuse_id once that run has finished.",
     ),
+    "run_replaced": replace(
+        CODES[Code.NOT_FOUND],
+        meaning="The workflow run was deleted with its outcome, and another run has its id.",
+        hint="Give each run its own id to keep its outcome. Omit ?run= to read the current run.",
+    ),
     "not_published_yet": replace(
         CODES[Code.NOT_FOUND],
         retry=Retry.BACKOFF,

@@ -40,23 +40,23 @@ FORCED = "force"  # the id of a request to cancel that gives up the code, its st
 Check = Callable[[Run], None]  # raises to refuse the record on which a change would be conditional
 
 
-async def start(store: Store, run: Run, arguments: bytes, *, reuse_id: bool = False) -> bool:
-    """Return whether the run is new. Raises RunConflict if its id was used for another workflow or other arguments."""
+async def start(store: Store, run: Run, arguments: bytes, *, reuse_id: bool = False) -> tuple[Run, bool]:
+    """Return the run, and whether it is new. Raises RunConflict if its id was used for another workflow or input."""
     done = await try_start(store, run, arguments)
     if reuse_id:
-        done = await reuse(store, run, arguments, done)
-    return is_new(run, arguments, done, inputs.differ_without_hints)
+        run, done = await reuse(store, run, arguments, done)
+    return started(run, arguments, done, inputs.differ_without_hints), done.failed is None
 
 
 async def try_start(store: Store, run: Run, arguments: bytes, *reads: Get) -> TxnDone:
-    """Pass the outcome to `is_new`. If the run is new, the last results are those of `reads`."""
+    """Pass the outcome to `started`. If the run is new, the last results are those of `reads`."""
     check_input(arguments)
     plan = create(run, arguments)
     return await store.txn(plan.conditions, [*plan.then, *reads], [Get(0, key) for key in inputs.keys_to_read(run.id)])
 
 
-async def reuse(store: Store, run: Run, arguments: bytes, done: TxnDone) -> TxnDone:
-    """Follows `try_start`, and replaces the run that has the id if that has finished. Pass the outcome to `is_new`."""
+async def reuse(store: Store, run: Run, arguments: bytes, done: TxnDone) -> tuple[Run, TxnDone]:
+    """Follows `try_start`, and replaces the run that has the id if that has finished. Pass the outcome to `started`."""
     for _ in _attempts(run.id):
         if done.failed is None:
             break
@@ -65,21 +65,21 @@ async def reuse(store: Store, run: Run, arguments: bytes, done: TxnDone) -> TxnD
         old = Stored.of(found.value)
         if old.run.status not in FINISHED or old.run.nonce == run.nonce:  # a call never replaces its own run
             break
-        if await _replace(store, old, run, create(succeeding(old.run, run), arguments)):
-            return TxnDone(None, [])
+        if await _replace(store, old, run, create(new := succeeding(old.run, run), arguments)):
+            return new, TxnDone(None, [])
         done = await try_start(store, run, arguments)
-    return done
+    return run, done
 
 
 def start_writes(
     record: bytes | None, new: Callable[[], Run], arguments: bytes, *, reuse_id: bool
-) -> list[TxnOperation]:
-    """What starts a run in a caller's transaction that has read the id's `record`. Empty if the id is in use."""
+) -> tuple[Run | None, list[TxnOperation]]:
+    """The run, and what starts it in a transaction that has read the id's `record`. Neither if the id is in use."""
     if record is None:
-        return create(new(), arguments).then
+        return (run := new()), create(run, arguments).then
     if not reuse_id or (old := Stored.of(record).run).status not in FINISHED:
-        return []
-    return [*removal(old), *create(succeeding(old, new()), arguments).then]
+        return None, []
+    return (run := succeeding(old, new())), [*removal(old), *create(run, arguments).then]
 
 
 def succeeding(old: Run, new: Run) -> Run:
@@ -106,12 +106,12 @@ async def _replace(store: Store, old: Stored, new: Run, creation: Transition) ->
         return False
 
 
-def is_new(run: Run, arguments: bytes, done: TxnDone, differ: inputs.Differ) -> bool:
-    """Raises RunConflict unless the start has created the run, or repeats the one that did."""
-    if done.failed is not None:
-        stored = [found.value if isinstance(found, Found) else None for found in done.results]
-        inputs.check_repeat(run, arguments, stored, differ)
-    return done.failed is None
+def started(run: Run, arguments: bytes, done: TxnDone, differ: inputs.Differ) -> Run:
+    """The run that the start has created, or whose start it repeats. Raises RunConflict if it did neither."""
+    if done.failed is None:
+        return run
+    stored = [found.value if isinstance(found, Found) else None for found in done.results]
+    return inputs.check_repeat(run, arguments, stored, differ)
 
 
 async def signal(

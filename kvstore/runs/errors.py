@@ -7,6 +7,12 @@ class RunNotFound(NotFound):
     """No run has this id: it was never started, or has been deleted."""
 
 
+class RunReplaced(RunNotFound):
+    """The run that the caller asks about was deleted, and another run has its id."""
+
+    reason = "run_replaced"
+
+
 class NotPublishedYet(NotFound):
     """The run has no value under this name, but has not finished."""
 

@@ -57,8 +57,8 @@ def check_workflow(run: Run, existing: Run) -> None:
         raise RunConflict(f"the id {run.id!r} belongs to a run of workflow {existing.name!r}, not {run.name!r}")
 
 
-def check_repeat(run: Run, arguments: bytes, stored: Sequence[bytes | None], differ: Differ) -> None:
-    """Raises RunConflict unless starting `run` repeats the start of the run whose `keys_to_read` hold `stored`."""
+def check_repeat(run: Run, arguments: bytes, stored: Sequence[bytes | None], differ: Differ) -> Run:
+    """Return the run whose `keys_to_read` hold `stored`. Raises RunConflict unless starting `run` repeats its start."""
     record, latest, zeroth = stored
     check_workflow(run, existing := decode(Run, record or b""))
     first = zeroth if existing.generation else latest  # workers before 0.7.0 do not keep it
@@ -66,6 +66,7 @@ def check_repeat(run: Run, arguments: bytes, stored: Sequence[bytes | None], dif
         raise OtherArguments(
             f"run {run.id!r} was started with other arguments: use another id, or reuse_id once that run has finished"
         )
+    return existing
 
 
 def undecodable() -> OtherArguments:

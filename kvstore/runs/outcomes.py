@@ -18,12 +18,15 @@ _ENDING_KEYS = 3  # record, refused and result
 
 
 class Outcome:
-    """One caller's reads of a run. Each method raises RunNotFound or UnreadableRecord."""
+    """One caller's reads of a run. Each method raises RunNotFound or UnreadableRecord.
 
-    def __init__(self, run_id: str) -> None:
+    With `created_at`, they concern the run of that time, and raise RunReplaced if another has the id.
+    """
+
+    def __init__(self, run_id: str, created_at: int | None = None) -> None:
         self._run_id = run_id
         self._keys = RunKeys(run_id)
-        self._run: Run | None = None  # as it was last seen
+        self._created_at = created_at
 
     async def read_ending(self, store: Reads) -> Ending | None:
         """None if the run has not stopped."""
@@ -69,7 +72,7 @@ class Outcome:
             while True:
                 for key, value in await changes.next():
                     if key == keys.record:
-                        run = run_of(self._run_id, value)
+                        run = self._see(value)
                         if run.status in STOPPED and run.status != "completed":
                             return run, b""
                     elif key == keys.result and value and run:
@@ -89,13 +92,14 @@ class Outcome:
                 for key, value in await changes.next():
                     if key == published and value:
                         return run, decode(Published, value).value
-                    if key == keys.record and (run := run_of(self._run_id, value)).status in STOPPED:
+                    if key == keys.record and (run := self._see(value)).status in STOPPED:
                         return run, None
         finally:
             await changes.close()
 
     def _see(self, record: bytes | None) -> Run:
-        run = self._run = run_of(self._run_id, record, like=self._run)
+        run = run_of(self._run_id, record, self._created_at)
+        self._created_at = run.created_at
         return run
 
 

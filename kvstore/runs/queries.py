@@ -33,7 +33,7 @@ from kvstore.runs.records import (
     with_error,
 )
 from kvstore.runs.rules import GUARD, INPUT, RELEASE
-from kvstore.runs.store import Store, existing, find, find_readable, require, scan
+from kvstore.runs.store import Store, existing, find, find_readable, require, same, scan
 from kvstore.runs.tags import checked_tags
 from kvstore.runs.transitions import index_keys
 from kvstore.runs.views import RunDetail, RunInfo, RunPage, SignalInfo, TimelineEntry, info_of, seconds, value_of
@@ -52,12 +52,14 @@ async def describe(
     decode: Callable[[bytes | None], Any] = value_of,
     show: Callable[[Failure], Failure] = lambda failure: failure,
     ending: Ending | None = None,
+    created_at: int | None = None,
 ) -> RunDetail:
     """Raises RunNotFound. The timeline of an unfinished run may be newer than its status.
 
     With the `ending` that a wait has returned, it shows that status and result, even if the run is gone by now.
+    With `created_at`, it raises RunReplaced rather than show another run.
     """
-    run = ending[0] if ending else (await require(store, run_id)).run
+    run = ending[0] if ending else same((await require(store, run_id)).run, created_at)
     for _ in range(DESCRIBE_ATTEMPTS_MAX):
         detail = await _describe(store, run, decode, show)
         now = await find(store, run_id)
@@ -67,7 +69,7 @@ async def describe(
             result = decode(envelope.join(ending[1], run.result_notes)) if run.status == "completed" else None
             info = info_of(with_error(run, show), store.time_corrections)
             return RunDetail(**asdict(info), result=result, truncated=True)
-        run = existing(run_id, now).run  # the parts that were read may belong to two runs
+        run = same(existing(run_id, now).run, created_at)  # the parts that were read may belong to two runs
     raise Unavailable(f"run {run_id!r} was replaced during each of {DESCRIBE_ATTEMPTS_MAX} attempts to read it")
 
 

@@ -8,10 +8,10 @@ from typing import Protocol
 
 from kvstore.base.time_corrections import Corrections
 from kvstore.operations import Condition, Delete, Found, Item, Page, TxnDone, TxnOperation
-from kvstore.runs.errors import RunNotFound, UnreadableRecord
+from kvstore.runs.errors import RunNotFound, RunReplaced, UnreadableRecord
 from kvstore.runs.generations import leftover_test
 from kvstore.runs.keys import RunKeys, prefix_end, unescape
-from kvstore.runs.records import Entry, Message, Published, StreamHead, decode
+from kvstore.runs.records import Entry, Message, Published, Run, StreamHead, decode
 from kvstore.runs.transitions import Stored, unchanged
 
 _SENT_AT = attrgetter("sent_at")
@@ -101,6 +101,16 @@ def existing(run_id: str, stored: Stored | None) -> Stored:
 
 def missing(run_id: str) -> RunNotFound:
     return RunNotFound(f"run {run_id!r} does not exist")
+
+
+def same(run: Run, created_at: int | None) -> Run:
+    """Raises RunReplaced if the caller means a run of another time of creation. None means whichever has the id.
+
+    The nonce cannot tell runs apart, because each generation has its own.
+    """
+    if created_at is not None and run.created_at != created_at:
+        raise RunReplaced(f"run {run.id!r} was deleted, and another run has its id")
+    return run
 
 
 async def delete_unchanged(store: Store, item: Item) -> None:

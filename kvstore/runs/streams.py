@@ -16,7 +16,7 @@ from kvstore.runs.errors import RunNotFound, UnreadableRecord
 from kvstore.runs.keys import RunKeys, prefix_end
 from kvstore.runs.limits import CHUNK_EVENTS_MAX, STREAM_PAGE_MAX, STREAM_POSITION_MAX
 from kvstore.runs.records import STOPPED, Chunk, Emitted, Run, StreamHead, decode
-from kvstore.runs.store import missing
+from kvstore.runs.store import missing, same
 
 Numbered = tuple[int, Emitted]  # an event and its position
 Change = tuple[bytes, bytes | None]  # a key and its new value
@@ -52,13 +52,15 @@ def check_position(after: object) -> None:
         raise Invalid(f"after must be a position in the stream, or 0 for its beginning, not {after!r:.60}")
 
 
-async def read(store: Reads, run_id: str, name: str, after: int, limit: int = STREAM_PAGE_MAX) -> Part:
+async def read(
+    store: Reads, run_id: str, name: str, after: int, limit: int = STREAM_PAGE_MAX, created_at: int | None = None
+) -> Part:
     """The events that follow a position. Raises RunNotFound or UnreadableRecord."""
     keys = RunKeys(run_id)
     start, end = keys.chunk(name, after + 1), keys.chunk(name, after + limit + CHUNK_EVENTS_MAX)
-    run = run_of(run_id, await value_at(store, keys.record))
+    run = run_of(run_id, await value_at(store, keys.record), created_at)
     page = await store.scan_page(start=start, end=end, limit=limit, reverse=False)
-    run_of(run_id, await value_at(store, keys.record), like=run)  # or a deletion could pass for the end of the stream
+    run_of(run_id, await value_at(store, keys.record), run.created_at)  # or a deletion could pass for the stream's end
     events: list[Numbered] = []
     for item in page.items:
         events += _events(item.value, after + len(events))
@@ -120,7 +122,7 @@ class StreamTail:
     Invariant: `sieve` knows the marks up to the stream's end, as of the time when `next` obtained its events.
     """
 
-    def __init__(self, run_id: str, name: str, after: int) -> None:
+    def __init__(self, run_id: str, name: str, after: int, created_at: int | None = None) -> None:
         check_position(after)
         self.stopped: Run | None = None  # the finished or paused run, once `next` has returned all events
         self.sieve = Sieve(after)
@@ -129,6 +131,7 @@ class StreamTail:
         self._run_id = run_id
         self._name = name
         self._position = after
+        self._created_at = created_at  # of the run, once that is known
         self._run: Run | None = None  # the latest record that was seen
         self._watch: Changes | None = None
         self._changes: deque[Change] = deque()
@@ -156,8 +159,9 @@ class StreamTail:
 
     async def _read(self, source: Source) -> list[Numbered]:
         try:
-            run, events, more = await read(source, self._run_id, self._name, self._position)
-            _require_same(run, self._run)
+            run, events, more = await read(
+                source, self._run_id, self._name, self._position, created_at=self._created_at
+            )
             self.sieve.note(events)
             if more:
                 await self.sieve.read_ahead(source, self._run_id, self._name)
@@ -166,7 +170,7 @@ class StreamTail:
                 raise
             self._reading = False  # after a short retention, the watch still has the last chunks
             return []
-        self._run = run
+        self._run, self._created_at = run, run.created_at
         if more:
             return events
         if run.status in STOPPED:
@@ -189,7 +193,7 @@ class StreamTail:
         key, value = self._changes.popleft()
         if key == self._keys.record:
             try:
-                self._run = run_of(self._run_id, value, like=self._run)
+                self._run = run_of(self._run_id, value, self._created_at)
             except RunNotFound:
                 if self._run.status not in STOPPED:
                     await self.close()
@@ -214,16 +218,8 @@ async def value_at(store: Reads, key: bytes) -> bytes | None:
     return None if found is None else found.value
 
 
-def run_of(run_id: str, record: bytes | None, like: Run | None = None) -> Run:
-    """Raises RunNotFound if there is none, or if it has replaced the run `like`."""
+def run_of(run_id: str, record: bytes | None, created_at: int | None = None) -> Run:
+    """Raises RunNotFound if there is none, or RunReplaced: see `same`."""
     if record is None or (run := decode(Run, record)).deleting:
         raise missing(run_id)
-    if like is not None:
-        _require_same(run, like)
-    return run
-
-
-def _require_same(run: Run, earlier: Run | None) -> None:
-    """The nonce cannot tell, because each generation has its own."""
-    if earlier is not None and run.created_at != earlier.created_at:
-        raise RunNotFound(f"run {run.id!r} was deleted, and another run has its id")
+    return same(run, created_at)

@@ -11,7 +11,6 @@ Invariant: time and randomness come from the client or the loop, so that workers
 from kvstore.runs.views import RunDetail, RunInfo, RunPage, ScheduleDetail, ScheduleInfo, SchedulePage, StreamEvent
 from kvstore.workflows.check import CheckReport, RunProblem
 from kvstore.workflows.client import Workflows
-from kvstore.workflows.client_types import RunId
 from kvstore.workflows.context import RunContext, current
 from kvstore.workflows.definitions import Step, Workflow, step, workflow
 from kvstore.workflows.errors import (
@@ -28,6 +27,7 @@ from kvstore.workflows.errors import (
     RunFailed,
     RunNotFound,
     RunPaused,
+    RunReplaced,
     ScheduleNotFound,
     StreamFull,
     StreamReplaced,
@@ -47,6 +47,7 @@ from kvstore.workflows.primitives import (
     sleep,
     wait_signal,
 )
+from kvstore.workflows.run_ids import RunId
 from kvstore.workflows.streams import RunStream
 from kvstore.workflows.testing import step_context
 from kvstore.workflows.values.hints import Converter
@@ -79,6 +80,7 @@ __all__ = [
     "RunPage",
     "RunPaused",
     "RunProblem",
+    "RunReplaced",
     "RunStream",
     "ScheduleDetail",
     "ScheduleInfo",

@@ -37,6 +37,7 @@ from kvstore.workflows.context import CURRENT
 from kvstore.workflows.definitions import Duration, Workflow
 from kvstore.workflows.errors import STOPPED_BY
 from kvstore.workflows.outcomes import Ending, wait, wait_published
+from kvstore.workflows.run_ids import RunId, created_at_of, plain
 from kvstore.workflows.streams import RunStream
 from kvstore.workflows.values import payload
 from kvstore.workflows.values.hints import Converter
@@ -91,16 +92,18 @@ class Workflows[C: Client | SyncClient](Recipe[C]):
         If the id exists, nothing changes; if it was used for another workflow or other arguments, this raises
         RunConflict. After an unknown outcome, the error's `detail` is the id with which to repeat the call.
 
-        With `reuse_id=True`, a finished run that has the id is replaced, even by a call that repeats its start.
+        With `reuse_id=True`, a finished run that has the id is replaced, even by a call that repeats its start. The
+        returned RunId then names this one run: once another has the id, reads with it raise RunReplaced.
         """
         run, arguments = self._prepare(workflow, args, id, options := StartOptions(priority, delay, tags))
         run = _dated(run, options, await self._start_time(kv, workflow, run.id))
         try:
             with tracing.starting(run) as run:
                 done = await self._create(kv, run, arguments)
+                started = run
                 if done.failed is not None:
-                    done = await control.reuse(kv, run, arguments, done) if reuse_id else done
-                    control.is_new(run, arguments, done, self._differ(workflow, args))
+                    run, done = await control.reuse(kv, run, arguments, done) if reuse_id else (run, done)
+                    started = control.started(run, arguments, done, self._differ(workflow, args))
             self._latest_start = max(self._latest_start, run.created_at)
         except KVError as error:
             if error.definite:
@@ -113,7 +116,7 @@ class Workflows[C: Client | SyncClient](Recipe[C]):
         if len(self._unawaited) >= UNAWAITED_MAX:
             self._unawaited.clear()
         self._unawaited.add(run.id)
-        return run.id
+        return _id_of(started, reuse_id)
 
     @typed_start_in
     def start_in(
@@ -141,21 +144,21 @@ class Workflows[C: Client | SyncClient](Recipe[C]):
             now, sequence = self._sequence.date(self._now())
             return replace(_dated(run, options, now), sequence=sequence + 1)
 
-        def write(record: bytes | None) -> bool:
-            _write(txn, writes := control.start_writes(record, dated, arguments, reuse_id=reuse_id))
-            return bool(writes)
+        def write(record: bytes | None) -> str | None:
+            new, writes = control.start_writes(record, dated, arguments, reuse_id=reuse_id)
+            _write(txn, writes)
+            return None if new is None else _id_of(new, reuse_id)
 
         def repeat(stored: Sequence[bytes | None]) -> str:
-            inputs.check_repeat(run, arguments, stored, self._differ(workflow, args))
-            return run.id
+            return _id_of(inputs.check_repeat(run, arguments, stored, self._differ(workflow, args)), reuse_id)
 
         async def write_after(txn: Transaction, record: Coroutine[Any, Any, bytes | None]) -> str:
-            return run.id if write(await record) else repeat(await txn.get_many(keys))
+            return write(await record) or repeat(await txn.get_many(keys))
 
         if isinstance(txn, Transaction):
             # The read begins here, so that the transaction refuses to commit if the caller forgets `await`.
             return write_after(txn, txn.get(keys[0]))
-        return run.id if write(txn.get(keys[0])) else repeat(txn.get_many(keys))
+        return write(txn.get(keys[0])) or repeat(txn.get_many(keys))
 
     @typed_result
     @bridged
@@ -164,9 +167,11 @@ class Workflows[C: Client | SyncClient](Recipe[C]):
 
         The result is decoded as `type`. The default is the workflow's return type, if this object has started it.
         """
-        new = id in self._unawaited
+        new, created_at = id in self._unawaited, created_at_of(id)
         self._unawaited.discard(id)
-        run, found = await wait(kv, id, checked_timeout(timeout), self._local_ending(id), new=new)
+        run, found = await wait(
+            kv, id, checked_timeout(timeout), self._local_ending(id), new=new, created_at=created_at
+        )
         if run.status != "completed":
             raise STOPPED_BY[run.status](id, run.error and self._show(run.error))
         found = envelope.join(found, run.result_notes)
@@ -182,7 +187,7 @@ class Workflows[C: Client | SyncClient](Recipe[C]):
         If there is none yet, wait for it. Raises NotPublished if the run finishes first, RunPaused if it pauses, or
         TimeoutError after `timeout` seconds.
         """
-        data = await wait_published(kv, id, name, checked_timeout(timeout), self._show)
+        data = await wait_published(kv, id, name, checked_timeout(timeout), self._show, created_at_of(id))
         return self._payloads.decode(data, Any if type is None else type, f"the value {name!r} of run {id!r}")
 
     @overload
@@ -207,12 +212,13 @@ class Workflows[C: Client | SyncClient](Recipe[C]):
         decode = partial(self._payloads.decode, hint=Any if type is None else type, what=what)
         if (timeout := checked_timeout(timeout)) == 0:
             raise ValueError("the timeout must be above 0, or None")
-        return RunStream(self._kv, id, name, after, timeout, decode, self._show)
+        return RunStream(self._kv, id, name, after, timeout, decode, self._show, created_at_of(id))
 
     @bridged
     async def describe(self, kv: Client, id: str) -> RunDetail:
         """Return the run's status, input, result, timeline and signals."""
-        return await queries.describe(kv, id, decode=self._payloads.show, show=self._show)
+        created_at = created_at_of(id)
+        return await queries.describe(kv, id, decode=self._payloads.show, show=self._show, created_at=created_at)
 
     @bridged
     async def list(
@@ -354,7 +360,7 @@ class Workflows[C: Client | SyncClient](Recipe[C]):
                 raise
             message = f"the fork {fork_id!r} may have started: fork the run again with this id"
             raise type(error)(message, definite=False, detail=fork_id) from error
-        return fork_id
+        return plain(fork_id)
 
     @bridged
     async def delete(self, kv: Client, id: str, *, force: bool = False) -> bool:
@@ -522,6 +528,10 @@ def _write(txn: Transaction | SyncTransaction, operations: Sequence[object]) -> 
             case _:
                 assert isinstance(one, DeleteRange)
                 txn.delete_range(one.start, one.end)
+
+
+def _id_of(run: Run, reuse_id: bool) -> str:
+    return RunId(plain(run.id), run.created_at) if reuse_id else plain(run.id)
 
 
 def _dated(run: Run, options: StartOptions, now: int) -> Run:

@@ -12,12 +12,9 @@ from kvstore.recipes.bridge import Recipe
 from kvstore.runs.schedules import Overlap
 from kvstore.runs.views import ScheduleInfo
 from kvstore.workflows.definitions import Duration, Workflow
+from kvstore.workflows.run_ids import RunId
 
 type Later[R] = Coroutine[Any, Any, R]
-
-
-class RunId[R](str):
-    """For type checkers: a run's id, which knows the type of the result. At run time an id is a plain `str`."""
 
 
 class Options(TypedDict, total=False):

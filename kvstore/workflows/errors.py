@@ -1,6 +1,6 @@
 """The exceptions of the workflow library."""
 
-from kvstore.runs.errors import RunConflict, RunNotFound, ScheduleNotFound, UnreadableRecord
+from kvstore.runs.errors import RunConflict, RunNotFound, RunReplaced, ScheduleNotFound, UnreadableRecord
 from kvstore.runs.records import Failure
 
 __all__ = [
@@ -17,6 +17,7 @@ __all__ = [
     "RunFailed",
     "RunNotFound",
     "RunPaused",
+    "RunReplaced",
     "ScheduleNotFound",
     "StreamFull",
     "StreamReplaced",

@@ -22,27 +22,33 @@ async def wait(
     local: asyncio.Future[Ending | None] | None = None,
     *,
     new: bool = False,
+    created_at: int | None = None,
 ) -> Ending:
     """Wait until the run is finished or paused. `new` skips a read that would come too early."""
     if timeout == 0:
-        if ending := await Outcome(run_id).read_ending(kv):
+        if ending := await Outcome(run_id, created_at).read_ending(kv):
             return ending
     else:
         with suppress(TimeoutError):
             async with asyncio.timeout(timeout):
                 if local is not None:
                     await first(local, timeout=LOCAL_WAIT_SECONDS)
-                    if local.done() and (ending := local.result()):
+                    if local.done() and (ending := local.result()) and created_at in (None, ending[0].created_at):
                         return ending
-                return await Outcome(run_id).ending(ClientSource(kv, singly=True), new=new)
+                return await Outcome(run_id, created_at).ending(ClientSource(kv, singly=True), new=new)
     raise TimeoutError(f"run {run_id!r} did not finish within {timeout:g} s")
 
 
 async def wait_published(
-    kv: Client, run_id: str, name: str, timeout: float | None, show: Callable[[Failure], Failure]
+    kv: Client,
+    run_id: str,
+    name: str,
+    timeout: float | None,
+    show: Callable[[Failure], Failure],
+    created_at: int | None,
 ) -> bytes:
     """The latest payload. Waits for the first one."""
-    outcome, found = Outcome(run_id), None
+    outcome, found = Outcome(run_id, created_at), None
     if timeout == 0:
         found = await outcome.read_published(kv, name)
     else:

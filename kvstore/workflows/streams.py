@@ -32,10 +32,11 @@ class RunStream[T](Resource[Any]):
         timeout: float | None,
         decode: Callable[[bytes], T],
         show: Callable[[Failure], Failure] = lambda failure: failure,
+        created_at: int | None = None,
     ) -> None:
         super().__init__(kv)
         self.position = after  # `after=` resumes here
-        self._tail = StreamTail(run_id, name, after)
+        self._tail = StreamTail(run_id, name, after, created_at)
         self._subject = f"stream {name!r} of run {run_id!r}"
         self._timeout = timeout
         self._decode = decode

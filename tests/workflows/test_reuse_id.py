@@ -178,10 +178,10 @@ async def test_a_waiter_never_gets_the_outcome_of_the_next_run(cluster, kv, runs
 @simulated
 async def test_a_start_that_is_executed_twice_does_not_replace_its_own_run(cluster, kv, runs):
     run = transitions.new_run("r", "listen", nonce="n", now=1)
-    assert await control.start(kv, run, b"", reuse_id=True)
+    assert await control.start(kv, run, b"", reuse_id=True) == (run, True)
     await runs.cancel("r")
-    assert not await control.start(kv, run, b"", reuse_id=True)
-    assert await control.start(kv, transitions.new_run("r", "listen", nonce="m", now=1), b"", reuse_id=True)
+    assert not (await control.start(kv, run, b"", reuse_id=True))[1]
+    assert (await control.start(kv, transitions.new_run("r", "listen", nonce="m", now=1), b"", reuse_id=True))[1]
     assert transitions.Stored.of(await kv.get(KEYS.record)).run.created_at == 2
 
 

@@ -127,13 +127,13 @@ async def show(target: Target, run_id: str, waits: bool) -> None:
     from kvstore.workflows.outcomes import wait
 
     async with connect(target) as (client, _):
-        run = await queries.describe(client, run_id, decode=exact_value)
+        ending, created_at = None, (await store.require(client, run_id)).run.created_at if waits else None
+        run = await queries.describe(client, run_id, decode=exact_value, created_at=created_at)
         await _warn_without_worker(target, client, run_id, waits=waits)
         if waits:
-            ending = None
             with suppress(TimeoutError):
-                ending = await wait(client, run_id, target.timeout)
-            run = await queries.describe(client, run_id, decode=exact_value, ending=ending)
+                ending = await wait(client, run_id, target.timeout, created_at=created_at)
+            run = await queries.describe(client, run_id, decode=exact_value, ending=ending, created_at=created_at)
     if target.json:
         print_json(views.to_json(run))
     else:
@@ -159,9 +159,9 @@ async def stream(target: Target, run_id: str, name: str, after: int) -> None:
     from kvstore.workflows.streams import RunStream
 
     async with connect(target) as (client, _):
-        await store.require(client, run_id)
+        created_at = (await store.require(client, run_id)).run.created_at
         await _warn_without_worker(target, client, run_id, waits=True)
-        async with RunStream(client, run_id, name, after, target.timeout, exact_value) as values:
+        async with RunStream(client, run_id, name, after, target.timeout, exact_value, created_at=created_at) as values:
             try:
                 async for one in values.events() if target.json else values:
                     print_line(one)

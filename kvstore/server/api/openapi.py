@@ -305,6 +305,9 @@ def _workflow_parameters() -> Json:
             "NAME=VALUE: only runs with this tag. Repeat the parameter to require several.",
         ),
         "publishedName": _path("name", {**text, "maxLength": NAME_BYTES_MAX}, "The value's name, percent-encoded."),
+        "runIdentity": _query(
+            "run", {"type": "string", "pattern": "^[0-9]+$"}, "From a start's response: read only that run."
+        ),
         "runWait": _query("wait", wait, "Wait up to this many seconds for the run to finish or pause."),
         "publishedWait": _query("wait", wait, "Wait up to this many seconds for the first value."),
         "streamName": _path("name", {**text, "maxLength": NAME_BYTES_MAX}, "The stream's name, percent-encoded."),
@@ -411,6 +414,7 @@ def _headers() -> Json:
         "Kv-Applied-Index": {"schema": integer, "description": "Stale reads only: the replica's applied index."},
         "Kv-Age-Ms": {"schema": integer, "description": "Stale reads only: an upper bound on the data's age."},
         "Retry-After": {"schema": integer, "description": "Seconds to wait before a retry."},
+        "Location": {"schema": {"type": "string"}, "description": "The same as `url` in the body."},
         "Allow": {"schema": {"type": "string"}, "description": "The methods that are allowed."},
     }
 

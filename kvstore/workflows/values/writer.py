@@ -19,6 +19,7 @@ from msgspec.structs import replace
 from kvstore.runs import envelope
 from kvstore.runs.envelope import Note
 from kvstore.runs.json_numbers import LongNumber
+from kvstore.workflows.run_ids import RunId
 from kvstore.workflows.values import hints, instances, snapshots
 from kvstore.workflows.values.hints import Converter
 from kvstore.workflows.values.instances import ClassLayout
@@ -97,6 +98,8 @@ class Writer:
         self._count += 1
         if kind in hints.SCALARS:
             return value
+        if kind is RunId:
+            return str(value)
         if kind is LongNumber:
             self._notes[place] = value.note
             return value.value

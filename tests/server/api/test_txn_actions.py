@@ -2,6 +2,7 @@
 
 import asyncio
 import secrets
+from unittest.mock import ANY
 
 import pytest
 import pytest_asyncio
@@ -76,7 +77,7 @@ def trip(api, request):
 async def test_a_run_gets_its_signals_in_order(trip):
     signals = [trip.signal(n) for n in range(20)]
     started, counted, *sent = await trip.results(trip.start(21), trip.incr, *signals)
-    assert (started, counted.keys()) == ({"id": trip.id, "created": True}, {"revision"})
+    assert (started, counted.keys()) == ({"id": trip.id, "created": True, "run": ANY}, {"revision"})
     assert len({one["signal_id"] for one in sent if one["created"]}) == 20
     async with Worker(trip.kv, [ride]):
         async with asyncio.timeout(30):
@@ -118,7 +119,10 @@ async def test_duplicates_are_reported_and_a_finished_run_is_replaced(trip):
     assert [one["created"] for one in results] == [True, False, True, False]
     await trip.runs.cancel(trip.id)
     assert [one["created"] for one in await trip.results(trip.start(), signal)] == [False, False]
-    assert [one["created"] for one in await trip.results(trip.start(2, reuse_id=True), signal)] == [True, True]
+    replacing = await trip.results(trip.start(2, reuse_id=True), signal)
+    assert [one["created"] for one in replacing] == [True, True]
+    created_at = round((await trip.runs.describe(trip.id)).created_at * 1000)
+    assert results[0]["run"] == results[1]["run"] != replacing[0]["run"] == str(created_at)
     assert ((await trip.runs.describe(trip.id)).status, await trip.effects()) == ("pending", (0, 1, 0))
 
 

@@ -62,8 +62,9 @@ async def test_a_worker_executes_what_rest_starts_signals_and_retries(api):
         return await add(one, other) * await wait_signal("factor")
 
     start = {"name": "total", "id": "t", "args": [1, 2]}
-    assert await call(api, "POST", "", start) == (201, {"id": "t", "created": True})
-    assert await call(api, "POST", "", start) == (200, {"id": "t", "created": False})
+    status, first = await call(api, "POST", "", start)
+    assert (status, first["id"], first["created"]) == (201, "t", True)
+    assert await call(api, "POST", "", start) == (200, first | {"created": False})
     async with Worker(api.kv, [total]):
         with pytest.raises(RunFailed):
             await Workflows(api.kv).result("t", timeout=30)

@@ -4,16 +4,18 @@ Such a request reads, and then tries transactions until one commits. Those whose
 to its shard in the key's session, numbered from 1. A retry first recalls their results, and continues after them.
 
 Invariant: an attempt uses a number only after it has seen all lower ones fail, so at most one transaction commits.
-Invariant: a stored result may be that of another attempt's transaction, so only its success is used.
+Invariant: a stored result may be that of another attempt's transaction, so only its success is used, and the record
+           that a start has read back.
 """
 
 from collections.abc import Awaitable, Callable, Iterable
 
 from kvstore.base.errors import DiskFull, SessionExpired, TooLarge
-from kvstore.operations import Condition, Get, Put, Txn, TxnDone, TxnOperation, first_key
+from kvstore.operations import Condition, Found, Get, Put, Txn, TxnDone, TxnOperation, first_key
 from kvstore.operations.two_phase import Committed
 from kvstore.runs.errors import RunNotFound
 from kvstore.runs.keys import RunKeys
+from kvstore.runs.records import Run, decode
 from kvstore.server.api.rest.run_store import RunStore
 
 _REQUEST = Txn(0, [], [])  # one fingerprint for all: the first request wins, even if the payload differs
@@ -29,6 +31,8 @@ class KeyedRunStore(RunStore):
     _session = b""
     _prefix = b""
     _writes = b""
+    _read_back = b""  # a key that each numbered transaction reads last
+    _record: Found | None = None  # its value, from the transaction that committed
     _seq = 1
     _applied = False
     _dropped: SessionExpired | None = None  # the earlier attempt's result is gone, so it may have committed
@@ -62,6 +66,29 @@ class KeyedRunStore(RunStore):
             raise self._dropped
         return repeated
 
+    async def start_once(
+        self, session: bytes, run_id: str, start: Callable[[], Awaitable[tuple[Run, bool]]]
+    ) -> tuple[int, bool]:
+        """The run's time of creation, and whether it is new. A retry names the run that the first attempt created.
+
+        The time is 0, which matches no run, if that run is gone and a node before release 0.7.0 started it.
+        """
+        keys, created_at = RunKeys(run_id), 0
+
+        async def perform() -> bool:
+            nonlocal created_at
+            run, new = await start()
+            created_at = run.created_at
+            return new
+
+        self._read_back = keys.record
+        created = await self.once(session, run_id, perform, repeated=False, writes=keys.input)
+        return decode(Run, self._record.value).created_at if self._record else created_at, created
+
+    def _note_commit(self, done: TxnDone) -> None:
+        if self._read_back and done.results and isinstance(last := done.results[-1], Found):
+            self._record = last
+
     async def _recall(self) -> None:
         while not self._applied:
             try:
@@ -75,7 +102,9 @@ class KeyedRunStore(RunStore):
             if stored is None:
                 return
             done = stored.result if isinstance(stored, Committed) else stored
-            self._applied = isinstance(done, TxnDone) and done.failed is None
+            if isinstance(done, TxnDone) and done.failed is None:
+                self._applied = True
+                self._note_commit(done)
             self._seq += 1
 
     async def txn(
@@ -90,7 +119,8 @@ class KeyedRunStore(RunStore):
         while True:
             full: DiskFull | None = None
             if not self._applied:
-                txn = Txn(self._seq, conditions, [Get(0, self._prefix), *then], results=False)  # routed by the Get
+                route, reads = Get(0, self._prefix), [Get(0, self._read_back)] if self._read_back else []
+                txn = Txn(self._seq, conditions, [route, *then, *reads], results=bool(reads))
                 try:
                     done = await self._commit(txn, self._session, _REQUEST)
                 except DiskFull as error:  # if a condition fails, the request needs no room
@@ -102,6 +132,7 @@ class KeyedRunStore(RunStore):
                 else:
                     self._seq += 1
                     if done.failed is None:
+                        self._note_commit(done)
                         return done
             if (done := await super().txn(conditions, [], otherwise)).failed is not None:
                 return done

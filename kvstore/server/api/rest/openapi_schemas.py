@@ -157,7 +157,15 @@ def _workflow_schemas() -> Json:
             "anyOf": [reference(name) for name in ("StreamEvent", "StreamEnd", "Problem")],
             "description": "The JSON in the `data` of one server-sent event: `value` or `retry`, `end`, or `error`.",
         },
-        "RunStarted": _object({"id": _TEXT, "created": flag}),
+        "RunStarted": _object(
+            {
+                "id": _TEXT,
+                "created": flag,
+                "run": {**_TEXT, "description": "Tells this run from others with its id. Pass it to reads."},
+                "url": {**_TEXT, "description": "The path and query that read this run, and never another."},
+            }
+        ),
+        "RunForked": _object({"id": _TEXT, "created": flag}),
         "RunSignalled": _object({"id": _TEXT, "signal_id": _TEXT, "created": flag}),
         "RunCancelled": _object({"id": _TEXT, "cancel_requested": flag}),
         "RunPublished": _object({"id": _TEXT, "status": _TEXT, "name": _TEXT, "value": {}}),
@@ -311,7 +319,7 @@ def _txn_schemas(limits: Limits) -> Json:
         reference("Found"),
         _object({"revision": _COUNT}, {"deleted": _COUNT}),
         _object({"items": _array(reference("KeyValue")), "more": flag}),
-        _object({"id": _TEXT}, {"created": flag, "signal_id": _TEXT}),
+        _object({"id": _TEXT}, {"created": flag, "signal_id": _TEXT, "run": _TEXT}),
     )
     failed = {"type": ["integer", "null"], "description": "The index of the first condition that did not hold."}
     wanted = {**flag, "description": "If false, no results are returned, and a commit across shards responds sooner."}

@@ -126,7 +126,9 @@ def published_document(name: str, publication: Publication) -> Any:
     return {"id": run.id, "status": run.status, "name": name, "value": to_json(value_of(value))}
 
 
-async def detail_document(store: Store, run_id: str, ending: Ending | None = None, *, digits: bool = False) -> Any:
+async def detail_document(
+    store: Store, run_id: str, ending: Ending | None = None, *, digits: bool = False, created_at: int | None = None
+) -> Any:
     """Bounds the payloads and converts the timeline in parts, because this event loop also drives Raft.
 
     `digits` keeps those of long numbers, which only a JSON response can.
@@ -142,7 +144,7 @@ async def detail_document(store: Store, run_id: str, ending: Ending | None = Non
         left -= size
         return value_of(payload, digits=digits)
 
-    run = await describe(store, run_id, decode=decode, ending=ending)
+    run = await describe(store, run_id, decode=decode, ending=ending, created_at=created_at)
     body = to_json(replace(run, timeline=[], truncated=run.truncated or omitted))
     for start in range(0, len(run.timeline), _ENTRIES_PER_TURN):
         await asyncio.sleep(0)

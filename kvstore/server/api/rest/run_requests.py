@@ -13,6 +13,7 @@ from kvstore.server.api.http.body import BodyReader, decode_document
 from kvstore.server.api.http.identity import caller_of
 from kvstore.server.api.rest.arguments import (
     decode_name,
+    integer_in,
     query_of,
     segment_of,
     timeout_of,
@@ -66,6 +67,11 @@ def now_of(service: DataService) -> int:
     local = SystemClock().wall_ms() + service.time_corrections.last.offset_ms
     stamp = service.stamp_ms()
     return local if 0 < local - stamp <= STAMP_AHEAD_MS_MAX else stamp
+
+
+def created_at_in(query: dict[str, bytes]) -> int | None:
+    """The `run` of a start's response is the time of creation, which tells the runs of one id apart."""
+    return integer_in(query, "run", 0, low=0, high=2**63 - 1) if "run" in query else None
 
 
 def text_of(data: bytes, what: str) -> str:

@@ -16,7 +16,7 @@ from kvstore.base.errors import KVError
 from kvstore.base.limits import Limits
 from kvstore.runs import streams
 from kvstore.runs.limits import EVENT_OVERHEAD_BYTES, STREAM_PAGE_MAX, STREAM_POSITION_MAX
-from kvstore.runs.store import require
+from kvstore.runs.store import require, same
 from kvstore.runs.views import StreamEnd, StreamEvent, StreamPage, event_of, to_json, value_of
 from kvstore.server.api.http.body import BodyReader
 from kvstore.server.api.http.encoding import document
@@ -31,7 +31,7 @@ from kvstore.server.api.rest.arguments import (
     segment_of,
 )
 from kvstore.server.api.rest.ranges import RangeEndpoint
-from kvstore.server.api.rest.run_requests import RunRequests, text_of
+from kvstore.server.api.rest.run_requests import RunRequests, created_at_in, text_of
 from kvstore.server.api.rest.watch import CHUNK_BYTES, KEEPALIVE_SECONDS, WatchEndpoint, Write
 from kvstore.server.service.protocol import DataService
 
@@ -44,11 +44,11 @@ class RunStreamEndpoint(RunRequests):
         self._watches = watches
 
     async def page(self, request: web.Request) -> web.Response:
-        store, query = self._begin(request, "read", "after", "limit", "replaced")
+        store, query = self._begin(request, "read", "after", "limit", "replaced", "run")
         after = integer_in(query, "after", 0, low=0, high=STREAM_POSITION_MAX)
         limit = integer_in(query, "limit", STREAM_PAGE_MAX, low=1, high=STREAM_PAGE_MAX)
         replaced, names = flag_in(query, "replaced"), _names(request)
-        run, events, more = await streams.read(store, *names, after, limit)
+        run, events, more = await streams.read(store, *names, after, limit, created_at_in(query))
         body = to_json(StreamPage(events=[], position=after + len(events), more=more, status=run.status))
         if not replaced:
             (sieve := streams.Sieve(after)).note(events)
@@ -60,14 +60,14 @@ class RunStreamEndpoint(RunRequests):
 
     async def follow(self, request: web.Request) -> web.StreamResponse:
         """Last-Event-ID takes precedence, because an EventSource reconnects with its original URL."""
-        store, query = self._begin(request, "read", "after")
+        store, query = self._begin(request, "read", "after", "run")
         after = integer_in(query, "after", 0, low=0, high=STREAM_POSITION_MAX)
         if last := request.headers.get("Last-Event-ID"):
             after = integer(last, "Last-Event-ID", low=0, high=STREAM_POSITION_MAX)
         keyspace, (run_id, name) = decode_name(segment_of(request, 3), "keyspace"), _names(request)
-        source = self._source(request, keyspace, query)
-        async with aclosing(_Feed(streams.StreamTail(run_id, name, after), source, after)) as feed:
-            await require(store, run_id)
+        source, created_at = self._source(request, keyspace, query), created_at_in(query)
+        async with aclosing(_Feed(streams.StreamTail(run_id, name, after, created_at), source, after)) as feed:
+            same((await require(store, run_id)).run, created_at)
             return await self._watches.serve(request, keyspace, feed.relay, feed.closing)
 
 

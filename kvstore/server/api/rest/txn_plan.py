@@ -20,9 +20,8 @@ from kvstore.runs.keys import RunKeys
 from kvstore.runs.transitions import Transition
 from kvstore.server.api.rest.queue_store import QueueStore
 
-READ_BYTES_MAX = (
-    16 * MIB
-)  # a small request could name a thousand runs with large inputs, and a plan keeps what it reads
+# A small request could name a thousand runs with large inputs, and a plan keeps what it reads.
+READ_BYTES_MAX = 16 * MIB
 
 
 class Plan:
@@ -163,7 +162,7 @@ class Start(NamedTuple):
     run: records.Run
     arguments: bytes
     reuse_id: bool
-    reported: int = 1
+    reported: int = 2
 
     @property
     def anchor(self) -> bytes:
@@ -171,12 +170,15 @@ class Start(NamedTuple):
 
     async def plan(self, plan: Plan) -> None:
         keys = inputs.keys_to_read(self.run.id)
-        writes = control.start_writes(await plan.get(keys[0]), lambda: self.run, self.arguments, reuse_id=self.reuse_id)
+        record = await plan.get(keys[0])
+        _, writes = control.start_writes(record, lambda: self.run, self.arguments, reuse_id=self.reuse_id)
         if not writes:
             stored = [await plan.get(key) for key in keys]
             inputs.check_repeat(self.run, self.arguments, stored, inputs.differ_without_hints)
         plan.apply(writes)
-        plan.report(RunKeys(self.run.id).input if writes else None)
+        plan.report(RunKeys(self.run.id).input if writes else None, Get(0, keys[0]))
 
     def result(self, results: Iterator[Result]) -> dict[str, Any]:
-        return {"id": self.run.id, "created": next(results) is not None}
+        created, record = next(results) is not None, next(results)
+        assert isinstance(record, Found)
+        return {"id": self.run.id, "created": created, "run": str(records.decode(records.Run, record.value).created_at)}

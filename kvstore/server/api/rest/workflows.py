@@ -6,6 +6,7 @@ Invariant: runs are read and written as the caller, so these routes allow nothin
 import secrets
 from collections.abc import Awaitable, Callable
 from functools import partial
+from urllib.parse import quote
 
 import msgspec
 from aiohttp import web
@@ -38,7 +39,7 @@ from kvstore.server.api.rest.arguments import (
 )
 from kvstore.server.api.rest.ranges import RangeEndpoint
 from kvstore.server.api.rest.run_documents import ForkRun, SignalRun, StartRun, detail_document, published_document
-from kvstore.server.api.rest.run_requests import PAGE_DEFAULT, RunRequests, text_of
+from kvstore.server.api.rest.run_requests import PAGE_DEFAULT, RunRequests, created_at_in, text_of
 from kvstore.server.api.rest.watch import WatchEndpoint
 from kvstore.server.service.protocol import DataService
 
@@ -59,14 +60,15 @@ class WorkflowEndpoint(RunRequests):
         return document(request, to_json(await queries.list_runs(store, tags=tags, limit=limit, **filters)))
 
     async def show(self, request: web.Request) -> web.Response:
-        store, query = self._begin(request, "read", "wait")
-        run_id, digits = _run_id(request), format_of(request) is Format.JSON
-        ending = await self._wait(request, query, Outcome(run_id).ending)
-        return document(request, await detail_document(store, run_id, ending, digits=digits))
+        store, query = self._begin(request, "read", "wait", "run")
+        run_id, created_at, digits = _run_id(request), created_at_in(query), format_of(request) is Format.JSON
+        ending = await self._wait(request, query, Outcome(run_id, created_at).ending)
+        return document(request, await detail_document(store, run_id, ending, digits=digits, created_at=created_at))
 
     async def published(self, request: web.Request) -> web.Response:
-        store, query = self._begin(request, "read", "wait")
-        outcome, name = Outcome(_run_id(request)), text_of(decode_percent(segment_of(request, 6), "name"), "name")
+        store, query = self._begin(request, "read", "wait", "run")
+        outcome = Outcome(_run_id(request), created_at_in(query))
+        name = text_of(decode_percent(segment_of(request, 6), "name"), "name")
         found = await self._wait(request, query, partial(outcome.published, name=name))
         return document(request, published_document(name, found or await outcome.read_published(store, name)))
 
@@ -85,9 +87,12 @@ class WorkflowEndpoint(RunRequests):
         default_id, body = _default_id(request), await self._body(request, StartRun)
         run = run_of(request, body.id or default_id, body, self._now())
         start = partial(control.start, store, run, body.payload(), reuse_id=body.reuse_id)
-        session = _session(request, "start", run.id, run.name)
-        created = await store.once(session, run.id, start, repeated=False, writes=RunKeys(run.id).input)
-        return document(request, {"id": run.id, "created": created}, status=201 if created else 200)
+        created_at, created = await store.start_once(_session(request, "start", run.id, run.name), run.id, start)
+        url = f"/v1/workflows/{segment_of(request, 3)}/{quote(run.id, safe='')}?run={created_at}"
+        started = {"id": run.id, "created": created, "run": str(created_at), "url": url}
+        response = document(request, started, status=201 if created else 200)
+        response.headers["Location"] = url
+        return response
 
     async def signal(self, request: web.Request) -> web.Response:
         store, _ = self._begin(request, "write")
