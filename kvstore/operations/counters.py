@@ -23,6 +23,11 @@ def incremented(value: bytes | None, delta: int) -> bytes | None:
     return None
 
 
+def order(value: bytes, other: bytes) -> tuple[bytes, bytes] | tuple[int, int]:
+    """What `<` and `>` compare: numbers if both are integers, and otherwise the bytes."""
+    return (int(value), int(other)) if _INTEGER.fullmatch(value) and _INTEGER.fullmatch(other) else (value, other)
+
+
 def refusal(key: bytes, value: bytes | None) -> IncrementRefused:
     """Why an Add cannot be applied to this value. The message does not show the value."""
     is_integer = value is None or _INTEGER.fullmatch(value)

@@ -215,3 +215,14 @@ def test_it_works_in_an_etcd_keyspace(node):
         [change] = kv.history("a", 1)
         assert (change.record.value, change.previous.value) == (b"3", b"1")
         assert kv.lease_info(lease, keys=True).keys == [b"a"]
+
+
+@pytest.mark.parametrize("key", ["a", "z"])
+def test_a_condition_bounds_a_counter(node, kv, key):
+    kv.incr(key, 8)
+    document = {"compare": [{"key": key, "op": "<", "value": "11"}], "then": steps(key, 1)}
+    assert [post(node, "txn", document)[1]["succeeded"] for _ in range(4)] == [True, True, True, False]
+    name = key.encode()
+    spend = [Compare(name, "value", ">", b"4")], [Put(0, b"a-record", b"v"), Add(0, name, -5)]
+    assert [kv.txn(*spend).failed for _ in range(3)] == [None, None, 0]
+    assert kv.get(key) == b"1"

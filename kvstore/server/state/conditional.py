@@ -39,11 +39,12 @@ from kvstore.operations import (
     TxnOperation,
 )
 from kvstore.operations.clipping import contains
-from kvstore.operations.counters import COUNTER_RANGE, incremented, largest_put, refusal
+from kvstore.operations.counters import COUNTER_RANGE, incremented, largest_put, order, refusal
 from kvstore.operations.leases import AttachKey, home_key
 from kvstore.operations.two_phase import BranchResults
 from kvstore.server.state.apply import ANSWERS_TOO_LARGE, Executor
 from kvstore.server.state.locks import Intent
+from kvstore.server.state.maintenance import RULES_0_7
 from kvstore.server.state.reads import next_key
 from kvstore.storage.protocol import ABSENT, Known
 
@@ -232,6 +233,9 @@ class Evaluation:
         else:
             record = self._get(condition.key)
             actual = 0 if record is None else getattr(record, condition.target)
+            if type(actual) is bytes and condition.operator in "<>" and self._executor.rules >= RULES_0_7:
+                assert isinstance(condition.operand, bytes)
+                return bool(_OPERATORS[condition.operator](*order(actual, condition.operand)))
         return satisfies(actual, condition)
 
     def _put(self, put: Put, *, blind: bool) -> int | None:

@@ -10,8 +10,8 @@ RULES_0_4 = 4
 """A shard's *rules* name the release whose behaviour apply follows. They are 0 until the first Activate."""
 RULES_0_5 = 5  # pins may yield, and callers share them (pins.py); large stored results shrink (sessions.py)
 RULES_0_7 = 7
-"""A shard remembers the keyed requests whose results it drops early (executed_keys.py), and its passive time counts
-towards TTLs (timers.py)."""
+"""A shard remembers the keyed requests whose results it drops early (executed_keys.py), its passive time counts
+towards TTLs (timers.py), and a Txn orders integer values as numbers (conditional.py)."""
 RULES_NEWEST = RULES_0_7
 
 

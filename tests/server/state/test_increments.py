@@ -12,8 +12,9 @@ from kvstore.server.quotas.overdraft import drawn_bytes
 from kvstore.server.recovery.references import references_of
 from kvstore.server.state import counter_pauses
 from kvstore.server.state.command import DecodedWrite, Maintain
+from kvstore.server.state.history import Settings
 from kvstore.server.state.locks import LOCKED
-from kvstore.server.state.maintenance import Expire
+from kvstore.server.state.maintenance import RULES_0_5, RULES_0_7, Activate, Expire
 from kvstore.storage.planes import TIMERS
 from tests.server.state.keyspace import Keyspace
 from tests.server.state.machine import PREFIX, STAMP, Machine, write
@@ -161,3 +162,17 @@ def test_it_needs_the_cluster_version_and_a_valid_key() -> None:
         assert not Machine().state.are_simple(1, [operation])
     with pytest.raises(DamagedRecord):
         DecodedWrite.decode(write(Txn(0, [], [Add(0, b"", 1)])))
+
+
+@pytest.mark.parametrize(
+    ("low", "high", "agree"),
+    [(b"9", b"10", False), (b"-2", b"-1", False), (b"09", b"10", True), (b"10", b"9a", True), (b"10.5", b"9.5", True)],
+)
+def test_integers_are_ordered_as_numbers_once_the_shard_is_activated(low, high, agree) -> None:
+    for rules, holds in ((RULES_0_5, agree), (RULES_0_7, True)):
+        machine = Machine()
+        activate = Maintain.of(1, [Activate(Settings(0, 1, 1), rules)])
+        machine.state.apply_entry(6, 1, STAMP, [DecodedWrite(activate, [])])
+        machine.plain(Put(0, b"low", low), Put(0, b"high", high))
+        for condition in (Compare(b"low", "value", "<", high), Compare(b"high", "value", ">", low)):
+            assert (machine.plain(Txn(0, [condition], []))[0].failed is None) == holds

@@ -321,6 +321,7 @@ def _txn_schemas(limits: Limits) -> Json:
         _object({"items": _array(reference("KeyValue")), "more": flag}),
         _object({"id": _TEXT}, {"created": flag, "signal_id": _TEXT, "run": _TEXT}),
     )
+    operator = {"enum": list(OPERATORS), "description": "Values are ordered as numbers if both are integers."}
     failed = {"type": ["integer", "null"], "description": "The index of the first condition that did not hold."}
     wanted = {**flag, "description": "If false, no results are returned, and a commit across shards responds sooner."}
     return {
@@ -333,7 +334,7 @@ def _txn_schemas(limits: Limits) -> Json:
                 "results": wanted,
             },
         ),
-        "Compare": _with_key({}, {**targets, "op": {"enum": list(OPERATORS)}}, _one_of(*targets)),
+        "Compare": _with_key({}, {**targets, "op": operator}, _one_of(*targets)),
         "RangeIs": _object({"keys": _array(_with_key({"mod_revision": number}, {}))}, bounds),
         "TxnPutOp": _with_key(
             {"op": {"const": "put"}}, {**value, **_EXPIRY, "lease": {**number, "minimum": 1}}, _one_of(*value)
