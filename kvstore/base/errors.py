@@ -163,7 +163,7 @@ REASONS: Mapping[str, CodeInfo] = {
     "run_replaced": replace(
         CODES[Code.NOT_FOUND],
         meaning="The workflow run was deleted with its outcome, and another run has its id.",
-        hint="Give each run its own id to keep its outcome. Omit ?run= to read the current run.",
+        hint="Give each run its own id to keep its outcome. Omit ?run= to mean the current run.",
     ),
     "not_published_yet": replace(
         CODES[Code.NOT_FOUND],

@@ -17,9 +17,9 @@ from kvstore.runs.gates import free_slot, move_ticket
 from kvstore.runs.generations import Seen
 from kvstore.runs.keys import RunKeys, escape_name, prefix_end
 from kvstore.runs.limits import PAYLOAD_BYTES_MAX, SIGNAL_BYTES_MAX, SIGNALS_MAX
-from kvstore.runs.records import FINISHED, Failure, Message, Refusal, Run, decode, encode
+from kvstore.runs.records import FINISHED, Failure, Message, Refusal, Run, Status, decode, encode
 from kvstore.runs.retry import plan_retry
-from kvstore.runs.store import Attempt, Store, existing, find, require
+from kvstore.runs.store import Attempt, Store, existing, find, require, same
 from kvstore.runs.transitions import (
     Stored,
     Transition,
@@ -37,7 +37,12 @@ ATTEMPTS_MAX = 100
 UNSTARTED_RETENTION_MS = 7 * 86_400_000  # only workers know a workflow's own retention
 FORCED = "force"  # the id of a request to cancel that gives up the code, its steps and its children
 
-Check = Callable[[Run], None]  # raises to refuse the record on which a change would be conditional
+Check = Callable[[Run], object]  # raises to refuse the record on which a change would be conditional
+
+
+def only(created_at: int | None) -> Check:
+    """Refuses a run that has replaced the one that the caller means."""
+    return lambda run: same(run, created_at)
 
 
 async def start(store: Store, run: Run, arguments: bytes, *, reuse_id: bool = False) -> tuple[Run, bool]:
@@ -63,7 +68,10 @@ async def reuse(store: Store, run: Run, arguments: bytes, done: TxnDone) -> tupl
         found = done.results[0]
         assert isinstance(found, Found)
         old = Stored.of(found.value)
-        if old.run.status not in FINISHED or old.run.nonce == run.nonce:  # a call never replaces its own run
+        if old.run.nonce == run.nonce:  # a call never replaces its own run
+            break
+        if old.run.status not in FINISHED:
+            check_not_cancelled(run.id, await store.get_record(RunKeys(run.id).cancel))
             break
         if await _replace(store, old, run, create(new := succeeding(old.run, run), arguments)):
             return new, TxnDone(None, [])
@@ -80,6 +88,12 @@ def start_writes(
     if not reuse_id or (old := Stored.of(record).run).status not in FINISHED:
         return None, []
     return (run := succeeding(old, new())), [*removal(old), *create(run, arguments).then]
+
+
+def check_not_cancelled(run_id: str, request: object) -> None:
+    """For a start with `reuse_id` that meets an unfinished run. Joining one that is cancelled would drop the start."""
+    if request is not None:
+        raise RunConflict(f"run {run_id!r} is being cancelled: wait until it has finished, and start again")
 
 
 def succeeding(old: Run, new: Run) -> Run:
@@ -124,6 +138,7 @@ async def signal(
     now: int,
     start: tuple[Run, bytes] | None = None,
     reuse_id: bool = False,
+    created_at: int | None = None,
 ) -> bool:
     """Return False if the run already has a signal with this id, even if the run has finished since.
 
@@ -138,6 +153,7 @@ async def signal(
         stored = await (require(store, run_id) if start is None else find(store, run_id))
         replaces = reuse_id and stored is not None and stored.run.status in FINISHED
         if stored is not None:
+            same(stored.run, created_at)
             if start is not None and not replaces:
                 inputs.check_workflow(start[0], stored.run)
             if await _had_signal(store, stored.run, message):
@@ -191,7 +207,9 @@ async def _start_with(store: Store, message: Message, run: Run, arguments: bytes
     return await _replace(store, old, run, create(succeeding(old.run, run), arguments) | inbox)
 
 
-async def signal_in(txn: Attempt, run_id: str, message: Message, *, may_repeat: bool) -> bool:
+async def signal_in(
+    txn: Attempt, run_id: str, message: Message, *, may_repeat: bool, created_at: int | None = None
+) -> bool:
     """As `signal`, in a caller's transaction. Without `may_repeat`, the signal's id is known to be new.
 
     Invariant: the count of signals is not read, so only a change of the run's status conflicts with the transaction.
@@ -202,7 +220,7 @@ async def signal_in(txn: Attempt, run_id: str, message: Message, *, may_repeat: 
     await txn.fetch([keys.record, keys.closed, keys.signals, *([key, keys.seen] if may_repeat else [])])
     record = txn.read(keys.record)
     stored = existing(run_id, None if record is None else Stored.of(record.value))
-    run = stored.run
+    run = same(stored.run, created_at)
     if may_repeat:
         if run.signals_read and (seen := txn.read(keys.seen)) and key in Seen(seen.value):
             return False
@@ -276,19 +294,31 @@ async def cancel(store: Store, run_id: str, *, now: int, check: Check = lambda _
         check(run := stored.run)
         if run.status in FINISHED:
             return False
-        if run.claims and not (run.ticket and run.ticket.state == "waiting" and run.ticket.fresh):
+        if has_begun(run):
             if (earlier := await store.get_record(key)) and not force:
                 break
             error = run.error
             cause = Failure(error.type, "", position=error.position) if error and error.position else None
             plan = deliver(stored, Message("cancel", now, FORCED if force else "", run.status, error=cause))
             plan.conditions.append(unchanged(key, earlier))
-        else:  # nothing has executed, so nothing needs a worker to undo it
-            cancelled = with_status(run, "cancelled", now, expires_at=now + UNSTARTED_RETENTION_MS)
-            plan = Transition([stored.unchanged()], move(run, cancelled)) | await _cancel_in_parent(store, run, now)
+        else:
+            plan = await end_unbegun(store, stored, "cancelled", now)
         if await _commit(store, plan):
             break
     return True
+
+
+def has_begun(run: Run) -> bool:
+    """If not, none of its code has executed, so it needs no worker to undo anything."""
+    return bool(run.claims) and not (run.ticket and run.ticket.state == "waiting" and run.ticket.fresh)
+
+
+async def end_unbegun(
+    store: Store, stored: Stored, status: Status, now: int, error: Failure | None = None
+) -> Transition:
+    run = stored.run
+    ended = with_status(run, status, now, error=error, expires_at=now + UNSTARTED_RETENTION_MS)
+    return Transition([stored.unchanged()], move(run, ended)) | await _end_in_parent(store, run, now, status, error)
 
 
 async def retry(store: Store, run_id: str, *, now: int, force: bool = False, check: Check = lambda _: None) -> None:
@@ -305,14 +335,22 @@ async def retry(store: Store, run_id: str, *, now: int, force: bool = False, che
             return
 
 
-async def delete(store: Store, run_id: str, *, now: int, force: bool = False, expired_only: bool = False) -> bool:
+async def delete(
+    store: Store,
+    run_id: str,
+    *,
+    now: int,
+    force: bool = False,
+    expired_only: bool = False,
+    created_at: int | None = None,
+) -> bool:
     """Delete a finished run, and return whether it existed. `force` deletes any run, without compensation."""
     keys = RunKeys(run_id)
     for _ in _attempts(run_id):
         try:
             stored = await find(store, run_id)
         except UnreadableRecord:
-            if not force:
+            if not force or created_at is not None:
                 raise
             if found := await store.get_record(keys.record):
                 slot = await store.get_record(keys.slot)
@@ -320,7 +358,7 @@ async def delete(store: Store, run_id: str, *, now: int, force: bool = False, ex
                     store, keys, found.value, free_slot(slot.value, now, found.value) if slot else []
                 )
             break
-        if stored is None:
+        if stored is None or created_at not in (None, stored.run.created_at):
             return False
         run = stored.run
         if expired_only and (run.expires_at is None or run.expires_at > now):
@@ -336,7 +374,7 @@ async def _delete(store: Store, keys: RunKeys, stored: Stored, now: int) -> bool
     run = stored.run
     guard = Transition([stored.unchanged()], [])
     if run.status not in FINISHED:
-        guard |= await _cancel_in_parent(store, run, now)
+        guard |= await _end_in_parent(store, run, now, "cancelled")
     try:
         return await _commit(store, guard | Transition([], removal(run)))
     except TooLarge:
@@ -369,10 +407,10 @@ def _unindex(keys: RunKeys, run: Run) -> list[TxnOperation]:
     return [Delete(0, key) for key in (*stored_keys(run), *index_keys(keys, run))] + move_ticket(run, None)
 
 
-async def _cancel_in_parent(store: Store, run: Run, now: int) -> Transition:
+async def _end_in_parent(store: Store, run: Run, now: int, status: Status, error: Failure | None = None) -> Transition:
     parent = await find(store, run.parent.id) if run.parent else None
     if parent and run.parent and parent.run.nonce == run.parent.nonce and not parent.run.deleting:
-        return deliver(parent, Message("child", now, run.parent.position, "cancelled"))
+        return deliver(parent, Message("child", now, run.parent.position, status, error=error))
     return Transition([], [])
 
 

@@ -1,7 +1,7 @@
 """Finds a wait for a slot that cannot end, because the slot's holders wait for runs that need a slot themselves.
 
 Invariant: a run counts as stuck only if it waits for nothing but runs that are stuck, and has no timer that is due
-           soon. A distant one, such as a timeout of a day, would only end the deadlock by failing the runs.
+           soon. A distant one, such as a timeout of a day, would block the limit until then.
 Invariant: the reads are not one snapshot. The caller acts on condition that none of the records has changed.
 """
 

@@ -26,7 +26,7 @@ from kvstore.runs.keys import RunKeys
 from kvstore.runs.records import FINISHED, Entry, Failure, Message, Run, encode
 from kvstore.runs.retry import BATCH_OPERATIONS, Branches, cleanup_of
 from kvstore.runs.rules import DECISIONS, RELEASE, guard, rules_of
-from kvstore.runs.store import Contents, Store, find, require, scan
+from kvstore.runs.store import Contents, Store, find, require, same, scan
 from kvstore.runs.ticks import tick_id, tick_of
 from kvstore.runs.transitions import Stored, Transition, create, deliver, move, new_run, with_status
 
@@ -47,6 +47,7 @@ class Fork(NamedTuple):
     id: str
     version: int | None = None  # None = the source's
     force: bool = False
+    created_at: int | None = None  # of the source; None = whichever has its id
 
 
 def default_id(source: str, unique: str) -> str:
@@ -67,6 +68,7 @@ async def start(store: Store, fork: Fork, *, nonce: str, now: int, trace: str = 
     if await _exists(store, fork, now):
         return False
     source = await require(store, fork.source)
+    same(source.run, fork.created_at)
     if source.run.error == _replaced_by(fork.id):
         return False
     _check_status(source.run, fork)

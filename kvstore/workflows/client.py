@@ -93,7 +93,7 @@ class Workflows[C: Client | SyncClient](Recipe[C]):
         RunConflict. After an unknown outcome, the error's `detail` is the id with which to repeat the call.
 
         With `reuse_id=True`, a finished run that has the id is replaced, even by a call that repeats its start. The
-        returned RunId then names this one run: once another has the id, reads with it raise RunReplaced.
+        returned RunId then names this one run: once another has the id, calls with it raise RunReplaced.
         """
         run, arguments = self._prepare(workflow, args, id, options := StartOptions(priority, delay, tags))
         run = _dated(run, options, await self._start_time(kv, workflow, run.id))
@@ -138,7 +138,7 @@ class Workflows[C: Client | SyncClient](Recipe[C]):
         run, arguments = self._prepare(workflow, args, id, options := StartOptions(priority, delay, tags))
         run = tracing.linked(run)  # no span of its own, because a transaction may run several times
 
-        keys = inputs.keys_to_read(run.id)
+        keys = [*inputs.keys_to_read(run.id), *([RunKeys(run.id).cancel] if reuse_id else [])]
 
         def dated() -> Run:
             now, sequence = self._sequence.date(self._now())
@@ -150,7 +150,8 @@ class Workflows[C: Client | SyncClient](Recipe[C]):
             return None if new is None else _id_of(new, reuse_id)
 
         def repeat(stored: Sequence[bytes | None]) -> str:
-            return _id_of(inputs.check_repeat(run, arguments, stored, self._differ(workflow, args)), reuse_id)
+            control.check_not_cancelled(run.id, stored[3] if reuse_id else None)
+            return _id_of(inputs.check_repeat(run, arguments, stored[:3], self._differ(workflow, args)), reuse_id)
 
         async def write_after(txn: Transaction, record: Coroutine[Any, Any, bytes | None]) -> str:
             return write(await record) or repeat(await txn.get_many(keys))
@@ -279,8 +280,9 @@ class Workflows[C: Client | SyncClient](Recipe[C]):
             run, arguments = self._prepare(start[0], start[1:], id, options := StartOptions())
             new = tracing.linked(_dated(run, options, now)), arguments
             self._latest_start = max(self._latest_start, now)
+        send = partial(control.signal, kv, id, name, data, signal_id=signal_id, now=now)
         try:
-            return await control.signal(kv, id, name, data, signal_id=signal_id, now=now, start=new, reuse_id=reuse_id)
+            return await (send(created_at=created_at_of(id)) if new is None else send(start=new, reuse_id=reuse_id))
         except KVError as error:
             if error.definite:
                 raise
@@ -308,7 +310,8 @@ class Workflows[C: Client | SyncClient](Recipe[C]):
         self._check_joins(txn)
         data = self._payloads.encode(value, f"the value of signal {name!r}", SIGNAL_BYTES_MAX)
         message = control.new_signal(name, data, self._random_id() if signal_id is None else signal_id, 0)
-        return join(txn, partial(control.signal_in, run_id=id, message=message, may_repeat=signal_id is not None))
+        send = partial(control.signal_in, run_id=id, message=message, created_at=created_at_of(id))
+        return join(txn, partial(send, may_repeat=signal_id is not None))
 
     @bridged
     async def cancel(self, kv: Client, id: str, *, force: bool = False) -> bool:
@@ -317,7 +320,9 @@ class Workflows[C: Client | SyncClient](Recipe[C]):
         The run awaits its steps and children, cleans up and compensates. Repeating the request changes nothing.
         `force=True` gives up steps, children, shields and cleanup, and ends the run even if it cannot compensate.
         """
-        return await control.cancel(kv, id, now=await _stamp(kv, id), force=force)
+        return await control.cancel(
+            kv, id, now=await _stamp(kv, id), force=force, check=control.only(created_at_of(id))
+        )
 
     @bridged
     async def retry(self, kv: Client, id: str, *, force: bool = False) -> None:
@@ -328,7 +333,7 @@ class Workflows[C: Client | SyncClient](Recipe[C]):
         `force=True` discards those results instead, so that those steps and children may run again. It also lets a
         compensation whose arguments have changed run with those of its registration.
         """
-        await control.retry(kv, id, now=await _stamp(kv, id), force=force)
+        await control.retry(kv, id, now=await _stamp(kv, id), force=force, check=control.only(created_at_of(id)))
 
     @bridged
     async def fork(
@@ -353,8 +358,9 @@ class Workflows[C: Client | SyncClient](Recipe[C]):
         now, nonce = await _stamp(kv, id), self._random_id()
         fork_id = fork.default_id(id, nonce) if fork_id is None else fork_id
         trace = tracing.linked(new_run(fork_id, "", nonce=nonce, now=now)).trace
+        chosen = fork.Fork(id, from_step, fork_id, version, force, created_at_of(id))
         try:
-            await fork.start(kv, fork.Fork(id, from_step, fork_id, version, force), nonce=nonce, now=now, trace=trace)
+            await fork.start(kv, chosen, nonce=nonce, now=now, trace=trace)
         except KVError as error:
             if error.definite:
                 raise
@@ -368,7 +374,7 @@ class Workflows[C: Client | SyncClient](Recipe[C]):
 
         `force=True` also deletes an unfinished run, without running its compensations.
         """
-        return await control.delete(kv, id, now=await _stamp(kv, id), force=force)
+        return await control.delete(kv, id, now=await _stamp(kv, id), force=force, created_at=created_at_of(id))
 
     @typed_schedule
     @bridged

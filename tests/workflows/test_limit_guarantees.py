@@ -19,7 +19,6 @@ from kvstore.testing.polling import eventually
 from kvstore.workflows import (
     FailRun,
     RunFailed,
-    RunPaused,
     Worker,
     Workflows,
     compensate,
@@ -159,11 +158,8 @@ def folders(concurrency, timeout=None):
     ("route", "roots", "timeout"),
     [("direct", 2, None), ("direct", 40, None), ("plain", 2, None), ("other", 2, None), ("direct", 2, 86_400)],
 )
-def test_a_child_that_needs_the_slot_of_an_ancestor_is_paused(route, roots, timeout):
+def test_a_child_that_needs_the_slot_of_an_ancestor_fails(route, roots, timeout):
     async def main(cluster):
-        async def paused():
-            return await runs.list(status="paused")
-
         async with cluster.client() as kv:
             runs = Workflows(kv)
             async with Worker(kv, folders(2, timeout)):
@@ -171,12 +167,13 @@ def test_a_child_that_needs_the_slot_of_an_ancestor_is_paused(route, roots, time
                 await reach(cluster, runs, ids[1], "waiting")
                 for run_id in ids:
                     await runs.signal(run_id, "go")
-                await asyncio.sleep(60)
-                (child,) = await paused()
-                with pytest.raises(RunPaused, match="Deadlock: the run needs a slot of workflow"):
-                    await runs.result(child.id)
+                outcomes = await asyncio.gather(*map(runs.result, ids), return_exceptions=True)
+                failed = {run_id: error for run_id, error in zip(ids, outcomes, strict=True) if error}
+                assert 0 < len(failed) < roots
+                assert all(type(error) is RunFailed and "Deadlock" in str(error) for error in failed.values())
             async with Worker(kv, folders(100, timeout)):
-                await runs.retry(child.id)
+                for run_id in failed:
+                    await runs.retry(run_id)
                 for run_id in ids:
                     await runs.result(run_id)
                 await all_clean(cluster, kv)
@@ -184,13 +181,38 @@ def test_a_child_that_needs_the_slot_of_an_ancestor_is_paused(route, roots, time
     simulate(main, seeds=1, faults=False)
 
 
+@simulated
+async def test_of_two_entities_that_call_each_other_one_rolls_back_and_both_go_on(cluster, kv, runs):
+    undone = []
+
+    @step
+    async def undo(name):
+        undone.append(name)
+
+    @workflow(concurrency=1, limit_key=lambda name, to: name)
+    async def account(name, to):
+        if to:
+            compensate(undo, name)
+            await work(1)
+            await account(to, None)
+        return name
+
+    async with Worker(kv, [account]):
+        ids = [await runs.start(account, *names) for names in (("a", "b"), ("b", "a"), ("a", None), ("b", None))]
+        *transfers, first, second = await asyncio.gather(*map(runs.result, ids), return_exceptions=True)
+        (victim,) = undone
+        assert [type(one) is RunFailed for one in transfers] == [victim == "a", victim == "b"]
+        assert (first, second) == ("a", "b")
+        await all_clean(cluster, kv)
+
+
 @pytest.mark.slow
 @simulated
-async def test_a_deadlock_that_a_timeout_soon_ends_pauses_nothing(cluster, kv, runs):
+async def test_a_deadlock_that_a_timeout_soon_ends_is_left_alone(cluster, kv, runs):
     async with Worker(kv, folders(1, timeout=60)):
         await runs.signal("root", "go", start=("folder", "direct"))
         await asyncio.sleep(50)
-        assert not await runs.list(status="paused")
+        assert not await runs.list(status="failed")
         await reach(cluster, runs, "root", "failed")
 
 
@@ -200,10 +222,10 @@ async def test_a_deadlock_that_an_older_release_left_is_found(cluster, kv, runs)
         async with Worker(kv, folders(1)):
             await runs.signal("root", "go", start=("folder", "direct"))
             await asyncio.sleep(20)
-    assert not await runs.list(status="paused")
+    assert not await runs.list(status="failed")
     await kv.delete(PAUSED_INDEXED)  # which that release does not write
     async with Worker(kv, folders(1)):
-        await cluster.until(lambda: runs.list(status="paused"))
+        await reach(cluster, runs, "root", "failed")
 
 
 @simulated

@@ -10,9 +10,11 @@ from kvstore.recipes import Queue
 from kvstore.runs.keys import RunKeys
 from kvstore.testing import LocalCluster
 from kvstore.workflows import (
+    RunConflict,
     RunPaused,
     RunReplaced,
     Worker,
+    compensate,
     continue_as_new,
     emit,
     publish,
@@ -20,7 +22,7 @@ from kvstore.workflows import (
     wait_signal,
     workflow,
 )
-from tests.workflows.simulated import simulated
+from tests.workflows.simulated import reach, simulated, work
 
 pytestmark = pytest.mark.medium
 
@@ -60,6 +62,47 @@ async def test_no_read_through_a_started_id_gives_the_outcome_of_another_run(clu
                 with pytest.raises(RunReplaced):
                     await read(first)
                 assert await read(second) == await read("r") == "february"
+
+
+@workflow
+async def approval(cents: int) -> str:
+    await work(0)
+    compensate(work, 5)
+    return await wait_signal("ok")
+
+
+@simulated
+async def test_no_call_through_a_started_id_changes_another_run(cluster, kv, runs):
+    async with Worker(kv, [approval]):
+        old = await runs.start(approval, 5, id="r", reuse_id=True)
+        await runs.signal(old, "ok", "ada")
+        await runs.result(old)
+        new = await runs.start(approval, 5000, id="r", reuse_id=True)
+        for change in (
+            lambda: runs.signal(old, "ok", "ada"),
+            lambda: kv.transact(lambda txn: runs.signal_in(txn, old, "ok", "ada")),
+            lambda: runs.cancel(old),
+            lambda: runs.retry(old),
+            lambda: runs.fork(old, from_step="work"),
+        ):
+            with pytest.raises(RunReplaced):
+                await change()
+        assert not await runs.delete(old, force=True)
+        await runs.signal(new, "ok", "bo")
+        assert await runs.result(new) == "bo"
+
+
+@simulated
+async def test_a_start_does_not_join_a_run_that_is_being_cancelled(cluster, kv, runs):
+    async with Worker(kv, [approval]) as worker:
+        old = await runs.start(approval, 5, id="r", reuse_id=True)
+        await reach(cluster, runs, old, "waiting")
+        await runs.cancel(old)
+        for start in starters(kv, runs, worker):
+            with pytest.raises(RunConflict, match="is being cancelled"):
+                await start(approval, 5, id="r", reuse_id=True)
+        await reach(cluster, runs, old, "cancelled")
+        await reach(cluster, runs, await runs.start(approval, 5, id="r", reuse_id=True), "waiting")
 
 
 @simulated
@@ -110,7 +153,7 @@ async def test_a_run_id_is_accepted_wherever_a_string_is(cluster, kv, runs):
         assert not await runs.cancel(one)
         assert await runs.delete(one)
         assert await runs.result(await runs.start(report, "june", id=one)) == "june"
-        assert await runs.delete(one)
+        assert await runs.delete("r")
         assert (await runs.describe(await runs.fork(other, from_step="begin", fork_id=one))).id == "r"
         assert await runs.signal(other, "go", start=(echo, "a", "b"), reuse_id=True)
 
@@ -147,4 +190,16 @@ async def test_over_http_the_url_of_a_start_names_one_run(split):
             assert await get(f"{path}{read}run={first['run']}") == (404, "run_replaced")
             assert (await get(f"{path}{read}run={second['run']}"))[0] == 200
         assert await get(f"{path}/streams/log/events?run={first['run']}") == (404, "run_replaced")
+        signal = {"op": "signal", "id": first["id"], "name": "go", "run": first["run"]}
+        for url, body in (
+            (f"{path}/signal?run={first['run']}", {"name": "go"}),
+            (f"{path}/cancel?run={first['run']}", None),
+            (f"{path}/retry?run={first['run']}", None),
+            (f"{path}/fork?run={first['run']}", {"from_step": "a"}),
+            ("/v1/txn/default", {"then": [signal]}),
+        ):
+            async with http.post(url, json=body) as response:
+                assert (await response.json())["reason"] == "run_replaced"
+        async with http.delete(first["url"]) as response:
+            assert not (await response.json())["deleted"]
         assert (await get(path), (await get(f"{path}?run=x"))[0]) == ((200, "may"), 400)

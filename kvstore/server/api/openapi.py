@@ -306,7 +306,7 @@ def _workflow_parameters() -> Json:
         ),
         "publishedName": _path("name", {**text, "maxLength": NAME_BYTES_MAX}, "The value's name, percent-encoded."),
         "runIdentity": _query(
-            "run", {"type": "string", "pattern": "^[0-9]+$"}, "From a start's response: read only that run."
+            "run", {"type": "string", "pattern": "^[0-9]+$"}, "From a start's response: it means only that run."
         ),
         "runWait": _query("wait", wait, "Wait up to this many seconds for the run to finish or pause."),
         "publishedWait": _query("wait", wait, "Wait up to this many seconds for the first value."),

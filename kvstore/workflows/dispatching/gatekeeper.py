@@ -9,14 +9,14 @@ from collections.abc import Callable
 from msgspec.structs import replace
 
 from kvstore.client import Client, Item
-from kvstore.runs import gates, keys
+from kvstore.runs import control, gates, keys
 from kvstore.runs.deadlocks import find_deadlock
 from kvstore.runs.gate_review import WAITERS_MAX, Contents, Review
 from kvstore.runs.gates import Gate
 from kvstore.runs.keys import RunKeys, prefix_end
-from kvstore.runs.records import Failure, Run, try_decode
+from kvstore.runs.records import Failure, Run, Status, try_decode
 from kvstore.runs.store import delete_unchanged, find_readable
-from kvstore.runs.transitions import move, with_status
+from kvstore.runs.transitions import Transition, move, with_status
 from kvstore.workflows import logs
 from kvstore.workflows.definitions import Catalog
 from kvstore.workflows.dispatching.arrivals import Arrivals
@@ -102,19 +102,29 @@ class Gatekeeper:
                 await self._kv.txn([stored.unchanged()], move(run, replace(run, priority=priority)))
 
     async def _break_deadlock(self, gate: Gate) -> None:
-        """Pause one waiting child. Only an operator can tell which run may be given up."""
-        if (found := await find_deadlock(self._kv, gate, now_ms(self._kv))) is None:
+        """Fail one waiting child, so that its parent goes on or gives up its slot.
+
+        One that has begun, and waits again after a retry, may have something to undo. It is paused instead.
+        """
+        now = now_ms(self._kv)
+        if (found := await find_deadlock(self._kv, gate, now)) is None:
             return
         run = found.waiter.run
         failure = Failure(
             "Deadlock",
             f"the run needs a slot of workflow {run.name!r}, but every holder waits for a child that needs one too. "
-            "Raise the concurrency or give children another limit key, and then retry the run; or cancel it",
+            "Call such children from a workflow that holds no slot, or raise the concurrency",
         )
-        paused = with_status(run, "paused", now_ms(self._kv), error=failure, ticket=None, waiting_for=run.waiting_for)
-        if (await self._kv.txn([one.unchanged() for one in found.runs], move(run, paused))).failed is None:
-            self._metrics.executions.labels(run.name, "paused").inc()
-            logs.run_stopped(run, "paused", failure)
+        status: Status = "paused" if control.has_begun(run) else "failed"
+        plan = Transition([one.unchanged() for one in found.runs], [])
+        if status == "failed":
+            plan |= await control.end_unbegun(self._kv, found.waiter, status, now, failure)
+        else:
+            paused = with_status(run, status, now, error=failure, ticket=None, waiting_for=run.waiting_for)
+            plan |= Transition([], move(run, paused))
+        if (await self._kv.txn(*plan)).failed is None:
+            self._metrics.executions.labels(run.name, status).inc()
+            logs.run_stopped(run, status, failure)
 
     async def _read(self, gate: Gate, concurrency: int) -> Contents:
         page = await self._kv.scan_page(start=gate.prefix, end=prefix_end(gate.prefix), limit=PAGE_KEYS)

@@ -161,7 +161,7 @@ def _workflow_schemas() -> Json:
             {
                 "id": _TEXT,
                 "created": flag,
-                "run": {**_TEXT, "description": "Tells this run from others with its id. Pass it to reads."},
+                "run": {**_TEXT, "description": "Tells this run from others with its id. Pass it as ?run=."},
                 "url": {**_TEXT, "description": "The path and query that read this run, and never another."},
             }
         ),

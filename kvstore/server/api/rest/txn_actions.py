@@ -63,12 +63,13 @@ class AckOp(msgspec.Struct, tag_field="op", tag="ack", forbid_unknown_fields=Tru
 
 
 class SignalOp(msgspec.Struct, tag_field="op", tag="signal", forbid_unknown_fields=True):
-    """Signals the run `id`, which accepts each `signal_id` once."""
+    """Signals the run `id`, which accepts each `signal_id` once. With a start's `run`, it signals only that run."""
 
     id: Id
     name: Name
     value: Any = None
     signal_id: Id | UnsetType = UNSET
+    run: Annotated[str, msgspec.Meta(pattern="^[0-9]{1,18}$")] | UnsetType = UNSET
 
     def payload(self) -> bytes:
         return SignalRun(self.name, self.value).payload()

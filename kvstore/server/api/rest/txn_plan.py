@@ -144,6 +144,7 @@ class Signal(NamedTuple):
     run_id: str
     message: records.Message
     may_repeat: bool
+    created_at: int | None
     reported: int = 1
 
     @property
@@ -151,7 +152,9 @@ class Signal(NamedTuple):
         return RunKeys(self.run_id).prefix
 
     async def plan(self, plan: Plan) -> None:
-        created = await control.signal_in(plan, self.run_id, self.message, may_repeat=self.may_repeat)
+        created = await control.signal_in(
+            plan, self.run_id, self.message, may_repeat=self.may_repeat, created_at=self.created_at
+        )
         plan.report(RunKeys(self.run_id).signal(self.message.id) if created else None)
 
     def result(self, results: Iterator[Result]) -> dict[str, Any]:
@@ -173,6 +176,8 @@ class Start(NamedTuple):
         record = await plan.get(keys[0])
         _, writes = control.start_writes(record, lambda: self.run, self.arguments, reuse_id=self.reuse_id)
         if not writes:
+            if self.reuse_id:
+                control.check_not_cancelled(self.run.id, await plan.get(RunKeys(self.run.id).cancel))
             stored = [await plan.get(key) for key in keys]
             inputs.check_repeat(self.run, self.arguments, stored, inputs.differ_without_hints)
         plan.apply(writes)

@@ -81,7 +81,7 @@ class ActionRequest:
         store.service.check_range(store.keyspace, "write", ROOT, prefix_end(ROOT))
         if isinstance(one, SignalOp):
             message = control.new_signal(one.name, payload, one.signal_id or self._default_id(place), 0)
-            return Signal(one.id, message, may_repeat=bool(one.signal_id or self._session.id))
+            return Signal(one.id, message, bool(one.signal_id or self._session.id), int(one.run) if one.run else None)
         control.check_input(payload)
         now, sequence = self._sequence.date(self._now())
         run = run_of(self._request, one.id or self._default_id(place), one, now)

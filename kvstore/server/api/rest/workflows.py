@@ -95,51 +95,56 @@ class WorkflowEndpoint(RunRequests):
         return response
 
     async def signal(self, request: web.Request) -> web.Response:
-        store, _ = self._begin(request, "write")
+        store, query = self._begin(request, "write", "run")
         default_id, body = _default_id(request), await self._body(request, SignalRun)
         run_id, signal_id, start = _run_id(request), body.signal_id or default_id, None
         if isinstance(body.start, StartRun):
             if (body.start.id or run_id) != run_id:
                 raise Invalid("the id in start differs from the one in the path: omit it")
+            if "run" in query:
+                raise Invalid("a signal cannot have both ?run= and start")
             start = run_of(request, run_id, body.start, self._now()), body.start.payload()
         send = partial(control.signal, store, run_id, body.name, body.payload(), signal_id=signal_id, now=self._now())
+        send = partial(send, created_at=created_at_in(query))
         send = partial(send, start=start, reuse_id=isinstance(body.start, StartRun) and body.start.reuse_id)
         session = _session(request, "signal", run_id, signal_id)
         created = await store.once(session, run_id, send, repeated=False, writes=RunKeys(run_id).sent_signals)
         return document(request, {"id": run_id, "signal_id": signal_id, "created": created})
 
     async def cancel(self, request: web.Request) -> web.Response:
-        store, query = self._begin(request, "write", "force")
+        store, query = self._begin(request, "write", "force", "run")
         await self._bodies.require_empty(request)
         run_id, force = _run_id(request), flag_in(query, "force")
-        cancel = partial(control.cancel, store, run_id, now=self._now(), force=force)
+        check = control.only(created_at_in(query))
+        cancel = partial(control.cancel, store, run_id, now=self._now(), force=force, check=check)
         session = _session(request, "force" if force else "cancel", run_id)
         requested = await store.once(session, run_id, cancel, repeated=True)
         return document(request, {"id": run_id, "cancel_requested": requested})
 
     async def retry(self, request: web.Request) -> web.Response:
-        store, query = self._begin(request, "write", "force")
+        store, query = self._begin(request, "write", "force", "run")
         await self._bodies.require_empty(request)
-        run_id = _run_id(request)
+        run_id, check = _run_id(request), control.only(created_at_in(query))
         with store.several_writes():
-            await control.retry(store, run_id, now=self._now(), force=flag_in(query, "force"))
+            await control.retry(store, run_id, now=self._now(), force=flag_in(query, "force"), check=check)
         return document(request, {"id": run_id})
 
     async def fork(self, request: web.Request) -> web.Response:
-        store, _ = self._begin(request, "write")
+        store, query = self._begin(request, "write", "run")
         source, body = _run_id(request), await self._body(request, ForkRun)
         run_id = body.id or fork.default_id(source, _default_id(request))
-        chosen = fork.Fork(source, body.from_step, run_id, None if body.version is UNSET else body.version, body.force)
+        version = None if body.version is UNSET else body.version
+        chosen = fork.Fork(source, body.from_step, run_id, version, body.force, created_at_in(query))
         start = partial(fork.start, store, chosen, nonce=secrets.token_hex(8), now=self._now(), trace=_trace(request))
         created = await store.once(_session(request, "fork", source, run_id), source, start, repeated=False)
         return document(request, {"id": run_id, "created": created}, status=201 if created else 200)
 
     async def delete(self, request: web.Request) -> web.Response:
-        store, query = self._begin(request, "write", "force")
+        store, query = self._begin(request, "write", "force", "run")
         await self._bodies.require_empty(request)
-        run_id = _run_id(request)
+        run_id, force, created_at = _run_id(request), flag_in(query, "force"), created_at_in(query)
         with store.several_writes():
-            deleted = await control.delete(store, run_id, now=self._now(), force=flag_in(query, "force"))
+            deleted = await control.delete(store, run_id, now=self._now(), force=force, created_at=created_at)
         return document(request, {"id": run_id, "deleted": deleted})
 
 
