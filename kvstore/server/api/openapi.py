@@ -38,6 +38,7 @@ from kvstore.server.api.rest.arguments import (
     STALENESS_MS_MAX,
 )
 from kvstore.server.api.rest.openapi_schemas import JSON, RAW, TIME, TTL, Json, reference, schemas, with_explicit_types
+from kvstore.server.api.rest.run_requests import RUN_PATTERN
 from kvstore.server.api.routes import BY_TAG, VALUE, Route
 from kvstore.server.config.security import PROTECTIONS
 
@@ -306,7 +307,7 @@ def _workflow_parameters() -> Json:
         ),
         "publishedName": _path("name", {**text, "maxLength": NAME_BYTES_MAX}, "The value's name, percent-encoded."),
         "runIdentity": _query(
-            "run", {"type": "string", "pattern": "^[0-9]+$"}, "From a start's response: it means only that run."
+            "run", {"type": "string", "pattern": RUN_PATTERN}, "From a start's response: it means only that run."
         ),
         "runWait": _query("wait", wait, "Wait up to this many seconds for the run to finish or pause."),
         "publishedWait": _query("wait", wait, "Wait up to this many seconds for the first value."),

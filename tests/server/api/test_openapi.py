@@ -144,7 +144,7 @@ CROSS_RULES = re.compile(
     "|specify either shards or a keyspace|count=true cannot|operation [0-9]+: ttl needs"
     "|malformed body: (a grant takes|Invalid base64|the name .* is reserved|.* listed twice)|.* have the same token"
     "|specify either ttl or lease|the fencing token must|with a fence|(the|a) snapshot|cursor is not base64"
-    "|the id in start differs|a report has only|(prefix|start|end) is empty"
+    "|the id in start differs|a signal cannot have both|a report has only|(prefix|start|end) is empty"
     "|specify either input or args|the payload cannot be stored|the .* bytes after escaping|.* cannot be a run id"
     "|(invalid|the) cron expression|unknown time zone|.* cannot be a schedule name"
     "|malformed body: an update needs"

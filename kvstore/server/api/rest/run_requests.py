@@ -1,5 +1,6 @@
 """What the routes of runs and of schedules share: the check of the grant, the body and the time."""
 
+import re
 from typing import cast
 
 from aiohttp import web
@@ -13,7 +14,6 @@ from kvstore.server.api.http.body import BodyReader, decode_document
 from kvstore.server.api.http.identity import caller_of
 from kvstore.server.api.rest.arguments import (
     decode_name,
-    integer_in,
     query_of,
     segment_of,
     timeout_of,
@@ -26,6 +26,7 @@ from kvstore.server.api.rest.run_store import RunSource
 from kvstore.server.meta.policy import Access
 from kvstore.server.service.protocol import DataService
 
+RUN_PATTERN = "^[0-9]{1,18}$"
 PAGE_DEFAULT = 100
 
 
@@ -71,7 +72,9 @@ def now_of(service: DataService) -> int:
 
 def created_at_in(query: dict[str, bytes]) -> int | None:
     """The `run` of a start's response is the time of creation, which tells the runs of one id apart."""
-    return integer_in(query, "run", 0, low=0, high=2**63 - 1) if "run" in query else None
+    if (run := query.get("run")) is not None and not re.fullmatch(RUN_PATTERN.encode(), run):
+        raise Invalid("run must be passed unchanged from the response to a start")
+    return None if run is None else int(run)
 
 
 def text_of(data: bytes, what: str) -> str:

@@ -17,6 +17,7 @@ from kvstore.runs import json_numbers
 from kvstore.runs.keys import ROOT, prefix_end
 from kvstore.server.api.http.body import CountedObject, decode_document
 from kvstore.server.api.rest.run_documents import BODY_BYTES_MAX, Id, Name, SignalRun, StartRun
+from kvstore.server.api.rest.run_requests import RUN_PATTERN
 from kvstore.server.api.rest.txn_document import (
     ACTIONS,
     JSON_DOCUMENT,
@@ -69,7 +70,7 @@ class SignalOp(msgspec.Struct, tag_field="op", tag="signal", forbid_unknown_fiel
     name: Name
     value: Any = None
     signal_id: Id | UnsetType = UNSET
-    run: Annotated[str, msgspec.Meta(pattern="^[0-9]{1,18}$")] | UnsetType = UNSET
+    run: Annotated[str, msgspec.Meta(pattern=RUN_PATTERN)] | UnsetType = UNSET
 
     def payload(self) -> bytes:
         return SignalRun(self.name, self.value).payload()
