@@ -23,6 +23,7 @@ from jepsen.workloads import WORKLOADS
 
 RUN_SECONDS_MAX = 120
 LEFT_SECONDS_MAX = 10.0
+SHARES = 3
 NAMESPACES = pytest.mark.skipif(namespaces.lacking() is not None, reason="there are no network namespaces")
 
 
@@ -45,9 +46,12 @@ def summary(text: str) -> dict[str, Any]:
 
 @pytest.mark.slow
 @pytest.mark.timeout(150)
-def test_all_workloads_are_valid_under_faults(tmp_path: Path) -> None:
+@pytest.mark.parametrize("share", range(SHARES))
+def test_all_workloads_are_valid_under_faults(tmp_path: Path, share: int) -> None:
+    """One process runs all clients. With every workload at once, a busy machine leaves some without a single write."""
+    workloads = list(WORKLOADS)[share::SHARES]
     done = run(
-        "--workload", "all", "--nemesis", "kill,transfer", "--time", "20", "--seed", "3",
+        "--workload", ",".join(workloads), "--nemesis", "kill,transfer", "--time", "20", "--seed", "3",
         "--faults-at-once", "1", "--clients", "3", "--rate", "10", "--out", str(tmp_path / "out"),
     )  # fmt: skip
     assert done.returncode == 0, done.stdout + done.stderr
@@ -55,7 +59,7 @@ def test_all_workloads_are_valid_under_faults(tmp_path: Path) -> None:
     assert said["valid"] is True
     assert said["ops"] > 100
     verdict = msgspec.json.decode((tmp_path / "out" / "verdict.json").read_bytes())
-    assert set(verdict["workloads"]) == set(WORKLOADS)
+    assert set(verdict["workloads"]) == set(workloads)
     assert sum(verdict["faults"].values()) > 0
     assert verdict["recovery_seconds"] is not None
     index = (tmp_path / "out" / "index.html").read_text()
