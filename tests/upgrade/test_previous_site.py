@@ -145,7 +145,11 @@ async def test_a_failover_to_the_upgraded_standby_fences_a_site_of_the_previous_
     await new("standby", "promote", "arc", "--failover")
     assert await new.records() == written
     await old.await_status(role="fenced")
-    assert await old.cluster.get("n1", "/readyz?active=true") is None
+
+    async def is_unready():  # a node of that release can show the new role before it acts on it
+        return await old.cluster.get("n1", "/readyz?active=true") is None
+
+    await until(is_unready, seconds=10)
 
     await old.upgrade()
     await old("standby", "demote", "arc")
