@@ -18,12 +18,12 @@ import struct
 from collections import deque
 from dataclasses import dataclass, field
 from functools import partial
-from typing import cast
 
 from jepsen.real.links import CLIENT, PORT, Link, Network
 
 KNOWN_AS = 100
 """The offset from a node's listen address to its advertised address."""
+BACKLOG = 1_024
 READ_BYTES = 64 * 1024
 HELD_BYTES_MAX = 1 << 20
 DATAGRAMS_HELD_MAX = 4_096
@@ -39,7 +39,7 @@ class Port:
     listens: tuple[str, int]
     known_as: tuple[str, int]
     pid: int | None = None
-    servers: list[asyncio.Server] = field(default_factory=list)
+    listeners: list[socket.socket] = field(default_factory=list)
     datagrams: asyncio.DatagramTransport | None = None
 
 
@@ -95,18 +95,21 @@ class Switch(Network):
     async def open(self, name: str, pid: int) -> None:
         """Called when the node's process has started."""
         port = self._ports[name]
-        assert not port.servers, f"{name} is open already"
+        assert not port.listeners, f"{name} is open already"
         port.pid = pid
         host, number = port.known_as
         for near, far in ((number, port.listens[1]), *((one, one) for one in self.more_ports)):
-            port.servers.append(await asyncio.start_server(partial(self._accept, port, far), host, near, backlog=1_024))
+            port.listeners.append(listener := socket.create_server((host, near), backlog=BACKLOG))
+            listener.setblocking(False)
+            asyncio.get_running_loop().add_reader(listener, self._accept, listener, port, far)
 
     def shut(self, name: str) -> None:
         """Reset and refuse connections to a node whose process has exited."""
         port = self._ports[name]
         port.pid = None
-        while port.servers:
-            port.servers.pop().close()
+        while port.listeners:
+            asyncio.get_running_loop().remove_reader(listener := port.listeners.pop())
+            listener.close()
 
     async def close(self) -> None:
         for name, port in self._ports.items():
@@ -120,12 +123,25 @@ class Switch(Network):
 
     # -- TCP
 
-    async def _accept(self, port: Port, far: int, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-        task = cast("asyncio.Task[None]", asyncio.current_task())
-        self._tasks.add(task)
+    def _accept(self, listener: socket.socket, port: Port, far: int) -> None:
+        """An asyncio server would leak a connection that it has accepted just before it is closed."""
+        for _ in range(BACKLOG):
+            try:
+                near, peer = listener.accept()
+            except BlockingIOError, ConnectionAbortedError:
+                return
+            self._tasks.add(task := asyncio.create_task(self._connect(near, peer, port, far)))
+            task.add_done_callback(partial(self._forget, near))
+
+    def _forget(self, near: socket.socket, task: asyncio.Task[None]) -> None:
+        self._tasks.discard(task)
+        near.close()  # the task may have been cancelled before it began
+
+    async def _connect(self, near: socket.socket, peer: tuple[str, int], port: Port, far: int) -> None:
+        reader, writer = await asyncio.open_connection(sock=near)
         _prepare(writer)
         try:
-            source = self._owner(writer.get_extra_info("peername"), writer.get_extra_info("sockname"))
+            source = self._owner(peer, writer.get_extra_info("sockname"))
             far_reader, far_writer = await asyncio.open_connection(port.listens[0], far)
             _prepare(far_writer)
             try:
@@ -137,7 +153,6 @@ class Switch(Network):
         except OSError, asyncio.CancelledError:
             pass  # one side is gone or the switch is closing; both ends are closed either way
         finally:
-            self._tasks.discard(task)
             writer.transport.abort()
 
     async def _carry(self, *flows: _Flow) -> None:

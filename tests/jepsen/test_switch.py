@@ -6,6 +6,8 @@ distinguish. This process is also the client.
 
 import asyncio
 import contextlib
+import gc
+import os
 import random
 import socket
 import sys
@@ -201,3 +203,21 @@ async def test_datagrams_are_carried_both_ways_and_dropped_on_a_cut_link() -> No
     out.close()
     other.close()
     await switch.close()
+
+
+@pytest.mark.parametrize("iterations", range(6))
+async def test_a_connection_that_arrives_as_the_switch_closes_is_closed(iterations: int) -> None:
+    switch = Switch(random.Random(2))
+    listens, known_as = ((host, int(port)) for host, port in (one.split(":") for one in switch.addresses(1)))
+    await switch.add("n1", listens=listens, known_as=known_as)
+    await switch.open("n1", os.getpid())
+    gc.disable()  # it would close a socket that has leaked
+    try:
+        with socket.create_connection(known_as, timeout=WAIT_SECONDS) as client:
+            for _ in range(iterations):
+                await asyncio.sleep(0)
+            await switch.close()
+            with contextlib.suppress(ConnectionResetError):
+                assert await asyncio.to_thread(client.recv, 1) == b""
+    finally:
+        gc.enable()
