@@ -459,9 +459,9 @@ def has_support(core: Core, peer_id: int, epoch: int, term: int) -> bool:
 
 def _tell_asker(core: Core, peer_id: int) -> None:
     """Send the commit index that the recipient of a read index will wait for."""
-    if leading(core).deferral is not None:
-        tell_commit(core)
     progress = core.tracker.progress.get(peer_id)
+    if leading(core).deferral is not None or (progress is not None and progress.match < core.log.commit):
+        tell_commit(core)  # a peer that has yet to acknowledge the entries gets it when it does
     if core.config.late_commits and progress is not None and progress.wants_commit(core.log.commit):
         _send_commit(core, peer_id, progress)
 

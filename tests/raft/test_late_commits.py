@@ -74,6 +74,17 @@ def test_it_goes_before_the_read_index_that_rests_on_it() -> None:
     assert (to_asker[0].commit, to_asker[1].index) == (commit, commit)
 
 
+def test_a_follower_that_asks_before_it_has_the_entry_gets_it_with_its_acknowledgement() -> None:
+    leader, _ = _committed()
+    commit = leader.node.commit
+    leader.node.step(Message(MessageType.READ_INDEX, to_id=1, from_id=3, term=leader.node.term, context=b"read"))
+    assert leader.node.start_round({2})
+    (beat,) = leader.node.take_messages()
+    sent = leader.step(MessageType.HEARTBEAT_REPLY, from_id=2, context=beat.context)
+    assert [(one.type, one.index) for one in sent if one.to_id == 3] == [(MessageType.READ_INDEX_REPLY, commit)]
+    assert _commits_sent(leader.acknowledge(3)) == [(3, commit)]
+
+
 def test_a_follower_has_no_commit_to_broadcast() -> None:
     replica = Lone(late_commits=True)
     replica.node.tell_commit()
