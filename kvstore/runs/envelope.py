@@ -147,7 +147,17 @@ def decode(
             if noted[-1] >= (end := place + 2 * len(value)) and _is_flat(value) and _is_flat(value.values()):
                 place = end
             else:
-                value = {visit(key): visit(one) for key, one in value.items()}
+                items, value = value.items(), {}
+                for key, one in items:
+                    if noted[-1] == place or type(key) in _NESTED:
+                        key = visit(key)
+                    else:
+                        place += 1
+                    if noted[-1] == place or type(one) in _NESTED:
+                        value[key] = visit(one)
+                    else:
+                        value[key] = one
+                        place += 1
         elif type(value) in _NESTED:
             if noted[-1] >= (end := place + len(value)) and _is_flat(value):
                 place = end

@@ -23,6 +23,7 @@ SCALARS = frozenset({type(None), bool, int, float, str, bytes})
 STANDARD: dict[str, Any] = {  # the classes that a note may name without a hint
     kind.__name__: kind for kind in (tuple, set, frozenset, bytearray, datetime, date, time, timedelta, Decimal, UUID)
 }
+LEAVES = SCALARS | {Decimal, UUID, date, datetime, time, timedelta}  # immutable, and without parts
 MAPPINGS: dict[str, Any] = {kind.__name__: kind for kind in (Counter, OrderedDict, defaultdict, frozendict)}
 SECRETS = frozenset({"Secret", "SecretBytes", "SecretStr"})  # of pydantic
 HOOKS = ("__post_init__", "__attrs_post_init__")
@@ -388,7 +389,9 @@ def _items_fit(value: Any, arguments: tuple[Any, ...]) -> bool:
         return all(fits(key, key_hint) and fits(one, item_hint) for key, one in value.items())
     if type(value) is tuple and arguments and arguments[-1] is not Ellipsis:
         return len(value) == len(arguments) and all(map(fits, value, arguments))
-    return all(fits(one, arguments[0] if arguments else Any) for one in value)
+    item_hint = arguments[0] if arguments else Any
+    is_class = isinstance(item_hint, type) and item_hint not in _CONTAINERS
+    return (is_class and {item_hint}.issuperset(map(type, value))) or all(fits(one, item_hint) for one in value)
 
 
 def _substitute(hint: Any, given: dict[Any, Any]) -> Any:

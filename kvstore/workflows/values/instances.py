@@ -1,6 +1,7 @@
 """Takes instances of dataclasses, attrs classes, structs and pydantic models apart, and puts them together."""
 
 import dataclasses
+import enum
 import functools
 import inspect
 import operator
@@ -61,16 +62,22 @@ class ClassLayout:
         self._names = list(names)
 
     @functools.cached_property
-    def scalars(self) -> list[frozenset[type]]:
-        """For each field, the scalar classes that its hint names."""
+    def _direct(self) -> list[frozenset[type]]:
+        """For each field, classes whose instances all fit its hint."""
         members = (get_args(one) if hints.is_union(one) else (one,) for one in hints.fields(self.kind).values())
-        return [frozenset(one for one in each if type(one) is type) & hints.SCALARS for each in members]
+        return [frozenset(filter(_has_no_items, each)) for each in members]
 
-    def is_flat(self, values: Any) -> bool:
-        """Whether these are all fields of a simple model, in order, and each has a scalar that its hint names."""
-        if not (self.simple and type(values) is dict and list(values) == self._names):
+    def is_plain(self, record: Any) -> bool:
+        """Whether this is a simple model that holds only its fields, each with a value that fits its hint."""
+        if not (self.simple and list(values := vars(record)) == self._names) or record.__pydantic_extra__:
             return False
-        return all(map(operator.contains, self.scalars, map(type, values.values())))
+        try:
+            if all(map(operator.contains, self._direct, map(type, values.values()))):
+                return True
+            each = zip(values.values(), self._direct, hints.fields(self.kind).values(), strict=True)
+            return all(type(value) in direct or hints.fits(value, hint) for value, direct, hint in each)
+        except NameError:
+            return False
 
     def has_only_fields(self, record: Any) -> bool:
         """Whether this is an instance of an inert dataclass, without other attributes."""
@@ -215,6 +222,10 @@ class ClassLayout:
 
 
 plan_of: Callable[[Any], ClassLayout] = functools.lru_cache(1024)(ClassLayout)
+
+
+def _has_no_items(hint: Any) -> bool:
+    return isinstance(hint, type) and (hint in hints.LEAVES or hints.is_record(hint) or issubclass(hint, enum.Enum))
 
 
 def _convert(record: Any, field: Any, hinted: Any, sent: Any) -> Any:

@@ -9,17 +9,12 @@ import functools
 import operator
 from collections.abc import Callable
 from contextlib import suppress
-from datetime import date, datetime, time, timedelta
-from decimal import Decimal
 from typing import Annotated, Any, Literal, get_args, get_origin
-from uuid import UUID
 
 import msgspec
 
 from kvstore.workflows.values import hints
 from kvstore.workflows.values.instances import plan_of
-
-_LEAVES = hints.SCALARS | {Decimal, UUID, date, datetime, time, timedelta}
 
 type _Plan = frozenset[type] | Callable[[Any], bool]  # the classes that fit, if they have no parts
 type _Builder = Callable[[Any], Any]  # takes a part of a decoded payload, which may be `reader.Noted`
@@ -54,7 +49,7 @@ def _plan(hint: Any) -> _Plan:
     kind, arguments = get_origin(hint) or hint, get_args(hint)
     if hint is Any:
         return hints.is_plain
-    if kind is None or kind in _LEAVES or (isinstance(kind, enum.EnumType) and not issubclass(kind, enum.Flag)):
+    if kind is None or kind in hints.LEAVES or (isinstance(kind, enum.EnumType) and not issubclass(kind, enum.Flag)):
         return frozenset({type(None) if kind is None else kind})
     if kind is Literal:
         return lambda value: type(value) is str and value in arguments
@@ -112,8 +107,8 @@ def _fields(hint: Any) -> Callable[[Any], bool]:
 
 
 def build(node: Any, hint: Any) -> Any:
-    """An instance of an inert dataclass, if neither it nor the class of a part has changed. None is always safe."""
-    if type(hint) is not type or (builder := _builder_of_class(hint)) is None:
+    """An inert dataclass or a simple model, if neither its class nor a part's has changed. None is always safe."""
+    if not isinstance(hint, type) or (builder := _builder_of_class(hint)) is None:
         return None
     try:
         return builder(node)
@@ -123,68 +118,88 @@ def build(node: Any, hint: Any) -> Any:
 
 @hints.per_class
 def _builder_of_class(kind: type) -> _Builder | None:
-    with suppress(_Inexact, NameError):
-        if hints.is_record(kind) and not (hints.shape(kind).active or hints.shape(kind).problem):
-            return _builder(kind, ())
+    with suppress(NameError):
+        if hints.is_record(kind) and not hints.shape(kind).problem and (builder := _builder(kind, ())) is not _refuse:
+            return builder
     return None
 
 
 def _builder(hint: Any, enclosing: tuple[type, ...]) -> _Builder:
-    """Raises _Inexact if the hint has no plan."""
-    arguments = get_args(hint)
-    if scalars := _scalars(hint):
-        return functools.partial(_build_scalar, scalars)
-    if hints.is_union(hint) and len(arguments) == 2 and type(None) in arguments:
-        member = _builder(next(one for one in arguments if one is not type(None)), enclosing)
-        return lambda node: None if node is None else member(node)
-    if get_origin(hint) is list and len(arguments) == 1:
-        return functools.partial(_build_list, _builder(arguments[0], enclosing))
-    if not isinstance(hint, type) or hint in enclosing:
-        raise _Inexact
-    if hint in _LEAVES:
+    """For the values that are not among `_scalars(hint)`."""
+    origin, arguments = get_origin(hint), get_args(hint)
+    if hints.is_union(hint):
+        others = [one for one in arguments if not _scalars(one)]
+        return _builder(others[0], enclosing) if len(others) == 1 and _scalars(hint) <= {type(None)} else _refuse
+    if origin is Literal:
+        return functools.partial(_build_literal, arguments)
+    if origin is list and len(arguments) == 1:
+        return functools.partial(_build_list, _scalars(arguments[0]), _builder(arguments[0], enclosing))
+    if origin is dict and len(arguments) == 2 and arguments[0] is str:
+        return functools.partial(_build_dict, _scalars(arguments[1]), _builder(arguments[1], enclosing))
+    if not isinstance(hint, type) or hint in enclosing or hint in hints.SCALARS:
+        return _refuse
+    if hint in hints.LEAVES:
         return functools.partial(_build_leaf, hint)
     if issubclass(hint, enum.Enum) and not issubclass(hint, enum.Flag):
         members = hint.__members__.items()
         return functools.partial(_build_member, {name: one for name, one in members if type(one.value) in (str, int)})
-    if hints.is_record(hint) and plan_of(hint).inert:
+    if hints.is_record(hint) and (plan_of(hint).inert or plan_of(hint).simple):
         return _record_builder(hint, (*enclosing, hint))
-    raise _Inexact
+    return _refuse
 
 
 def _scalars(hint: Any) -> frozenset[type]:
-    """The classes that the hint names, if they are all scalars."""
+    """The scalar classes that the hint names. Their values are read as they are."""
     members = get_args(hint) if hints.is_union(hint) else (hint,)
-    return frozenset(members if all(type(one) is type and one in hints.SCALARS for one in members) else ())
+    return hints.SCALARS if hint is Any else frozenset(one for one in members if type(one) is type) & hints.SCALARS
 
 
 def _record_builder(kind: type, enclosing: tuple[type, ...]) -> _Builder:
-    declared = hints.fields(kind)
+    layout, declared = plan_of(kind), hints.fields(kind)
+    names = list(declared)
     fields = [(name, _scalars(one), _builder(one, enclosing)) for name, one in declared.items()]
 
     def build_record(node: Any) -> Any:
-        note, values = node.note, node.value
-        if note.state or note.remade or note.loose or note.unset or note.root is not None:
+        note, values = node.note, node.value.copy()
+        if note.state or note.remade or note.loose or note.root is not None:
             raise _Inexact
-        if note.classes[0] != kind.__name__ or values.keys() != declared.keys():
+        if note.classes[0] != kind.__name__ or list(values) != names:
+            raise _Inexact
+        for name, scalars, builder in fields:
+            if type(one := values[name]) not in scalars:
+                values[name] = builder(one)
+        if layout.simple and note.whole:
+            return layout.from_all(values, values.keys() - note.unset)
+        if layout.simple or note.unset:
             raise _Inexact
         record: Any = object.__new__(kind)
-        for name, scalars, builder in fields:
-            object.__setattr__(record, name, one if type(one := values[name]) in scalars else builder(one))
+        for name, value in values.items():
+            object.__setattr__(record, name, value)
         return record
 
     return build_record
 
 
-def _build_scalar(kinds: frozenset[type], node: Any) -> Any:
-    if type(node) not in kinds:
+def _refuse(node: Any) -> Any:
+    raise _Inexact
+
+
+def _build_literal(choices: tuple[Any, ...], node: Any) -> str:
+    if type(node) is not str or not any(type(one) is str and one == node for one in choices):
         raise _Inexact
     return node
 
 
-def _build_list(item: _Builder, node: Any) -> list[Any]:
+def _build_list(scalars: frozenset[type], item: _Builder, node: Any) -> list[Any]:
     if type(node) is not list:
         raise _Inexact
-    return list(map(item, node))
+    return [one if type(one) in scalars else item(one) for one in node]
+
+
+def _build_dict(scalars: frozenset[type], item: _Builder, node: Any) -> dict[str, Any]:
+    if type(node) is not dict or not {str}.issuperset(map(type, node)):
+        raise _Inexact
+    return {key: one if type(one) in scalars else item(one) for key, one in node.items()}
 
 
 def _build_leaf(kind: type, node: Any) -> Any:

@@ -84,8 +84,6 @@ class Reader:
     def read(self, node: Any, hint: Any) -> Any:
         if (hint is Any or type(node) is hint) and type(node) in hints.SCALARS:
             return node
-        if type(node) is Noted and node.note.whole and (record := _flat_record(node, hint)) is not None:
-            return record
         if type(node) is Noted and (record := plans.build(node, hint)) is not None:
             return record
         rebuilds: object = False
@@ -482,16 +480,6 @@ def _mapping(kind: Any, items: dict[Any, Any], note: Note) -> Any:
     if kind is defaultdict and note.factory not in instances.FACTORIES:
         raise TypeError("a defaultdict needs a built-in class as its factory, the hint `dict`, or a converter")
     return defaultdict(instances.FACTORIES[note.factory], items) if kind is defaultdict else kind(items)
-
-
-def _flat_record(node: Noted, hint: Any) -> Any:
-    """A simple model whose class has not changed, and whose fields are all scalars. Otherwise None."""
-    note, values = node.note, node.value
-    if isinstance(hint, type) and hints.is_record_class(hint) and note.classes[0] == hint.__name__:
-        plan = plan_of(hint)
-        if not (note.state or note.remade or note.loose) and plan.is_flat(values):
-            return plan.from_all(values.copy(), values.keys() - note.unset)
-    return None
 
 
 def _overrides_hints(node: Any) -> bool:

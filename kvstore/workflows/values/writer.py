@@ -26,6 +26,7 @@ from kvstore.workflows.values.instances import ClassLayout
 
 STATE_BYTES_MAX = 64 * 1024  # in one payload. Further state is made again by its classes
 _LEAVES = frozenset({datetime, date, time, timedelta, Decimal, bytearray, memoryview, msgspec.msgpack.Ext})
+_ONLY_NAMED = frozenset({date, timedelta, Decimal, UUID})
 _COLLECTIONS = (list, tuple, set, frozenset)
 _SCALAR_BASES = {str: str.__str__, int: int.__int__, float: float.__float__, bytes: bytes.__bytes__}
 _OWN_BASES = frozenset({*hints.STANDARD.values(), Counter, OrderedDict, frozendict})
@@ -98,6 +99,8 @@ class Writer:
         self._count += 1
         if kind in hints.SCALARS:
             return value
+        if self._classes and kind is not list and kind is not dict and hints.is_record_class(kind):
+            return self._record(value, place)
         if kind is RunId:
             return str(value)
         if kind is LongNumber:
@@ -107,8 +110,6 @@ class Writer:
             self._count += len(value)
             return value
         if kind is not list and kind is not dict:
-            if self._classes and hints.is_record_class(kind):
-                return self._record(value, place)
             if hints.is_secret(kind):
                 self._secrets.append(value)
             handled = self._converter is not None and hints.needs_converter(kind) and self._converter.handles(kind)
@@ -133,14 +134,19 @@ class Writer:
             return tuple(map(self._visit, value))
         return self._instead(self._simplify(value), place)
 
-    def _visit_values(self, value: Mapping[str, Any]) -> dict[str, Any]:
+    def _visit_values(self, value: Mapping[str, Any], model: Any = None) -> dict[str, Any]:
+        """With a `model`, the values are its fields."""
         items = dict(value.items())
-        for key, one in value.items():
-            if type(one) in hints.SCALARS:
+        for key, one in items.items():
+            kind: Any = type(one)
+            if kind in hints.SCALARS:
+                self._count += 2
+            elif self._classes and _is_only_named(one):
+                self._notes[self._count + 1] = _note_of_class(kind, self._typed, self._bases)
                 self._count += 2
             else:
                 self._count += 1
-                items[key] = self._visit(one)
+                items[key] = self._visit(one) if model is None else self._field(model, key, one, set())
         return items
 
     def _note(self, value: Any, *, bases: bool) -> Note:
@@ -188,26 +194,32 @@ class Writer:
     def _record(self, record: Any, place: int) -> Any:
         """Stores the instance as it is, so that the reader need not run validators on their own output."""
         plan, outer = instances.plan_of(type(record)), (self._in_model, self._maker)
-        if plan.simple and place not in self._notes and plan.is_flat(values := vars(record)):
-            self._notes[place] = _flat_note(plan, frozenset(record.__pydantic_fields_set__), self._typed)
-            self._state.remade[id(record)] = set()
-            self._count += 2 * len(values)
-            return values
-        fields, converted, dumped = plan.fields_of(record), self._notes.pop(place, None), set[str]()
         remade = self._state.remade[id(record)] = set()
+        is_plain = place not in self._notes and plan.is_plain(record)
+        if is_plain and hints.SCALARS.issuperset(map(type, (fields := vars(record)).values())):
+            self._notes[place] = _plain_note(plan, frozenset(record.__pydantic_fields_set__), self._typed)
+            self._count += 2 * len(fields)
+            return fields
+        fields, converted = vars(record) if is_plain else plan.fields_of(record), self._notes.pop(place, None)
+        dumped: set[str] = set()
         self._in_model |= plan.model
         self._maker = remade if plan.has_code else self._maker
         try:
             if plan.root:
                 self._count = place
                 stored = self._field(record, "root", record.root, dumped)
+            elif is_plain:
+                stored = self._visit_values(fields, record)
             elif plan.model:
                 extras = getattr(record, "__pydantic_extra__", None)
                 values = fields | {key: one for key, one in extras.items() if key not in fields} if extras else fields
                 stored = {self._visit(name): self._field(record, name, one, dumped) for name, one in values.items()}
             else:
                 stored = self._instead(plan.layout(fields), place)
-            note = converted or self._describe(record, plan, fields, dumped, remade)
+            if is_plain and not remade:
+                note = _plain_note(plan, frozenset(record.__pydantic_fields_set__), self._typed)
+            else:
+                note = converted or self._describe(record, plan, fields, dumped, remade)
         finally:
             self._in_model, self._maker = outer
         if plan.root:
@@ -266,8 +278,13 @@ class Writer:
             return self._instead(data if root else data[name], place)
 
 
+def _is_only_named(value: Any) -> bool:
+    """Whether it is stored as it is, with a note that depends only on its class."""
+    return (kind := type(value)) in _ONLY_NAMED or (kind is datetime and value.tzinfo is UTC and not value.fold)
+
+
 @functools.lru_cache(1024)
-def _flat_note(plan: ClassLayout, given: frozenset[str], typed: bool) -> Note:
+def _plain_note(plan: ClassLayout, given: frozenset[str], typed: bool) -> Note:
     unset = tuple(sorted(plan.keys.keys() - given))
     return Note(_names(plan.kind), unset, whole=True, package=plan.package, overriding=plan.overriding, typed=typed)
 
