@@ -11,8 +11,17 @@ from typing import NamedTuple
 from kvstore.base.errors import Invalid
 from kvstore.base.key_ranges import key_after
 from kvstore.operations import Compare, Delete, Found, Get, Item, Page, Put, Result, Scan, TimedPut
-from kvstore.queues.messages import MICROSECONDS, DeadLetter, Message, QueueCounts
-from kvstore.queues.partition import MESSAGE_ID, PAGE_KEYS, Partition, State, foreign_key, replace_claim, state_of
+from kvstore.queues.messages import MICROSECONDS, ClaimLost, DeadLetter, Message, QueueCounts
+from kvstore.queues.partition import (
+    MESSAGE_ID,
+    PAGE_KEYS,
+    Partition,
+    State,
+    foreign_key,
+    is_current,
+    replace_claim,
+    state_of,
+)
 from kvstore.queues.settings import PARTITIONS_MAX, SECONDS_MIN, Settings, checked_seconds, checked_size
 from kvstore.queues.store import Store
 
@@ -119,6 +128,21 @@ class QueueControl:
 
     async def ack(self, store: Store, message: Message) -> None:
         await replace_claim(store, message, [*self.ack_deletes(message)])
+
+    async def ack_all(self, store: Store, messages: list[Message]) -> list[bool]:
+        """Acknowledge messages of one partition. Returns for each whether its delivery was still current."""
+        if len(messages) > 1:
+            deletes = [one for message in messages for one in (Delete(0, message._due_key), *self.ack_deletes(message))]
+            if (failed := (await store.txn(map(is_current, messages), deletes)).failed) is None:
+                return [True] * len(messages)
+            before, after = messages[:failed], messages[failed + 1 :]
+            parts = [part for part in (before, [messages[failed]], after) if part]
+            return [outcome for part in parts for outcome in await self.ack_all(store, part)]
+        try:
+            await self.ack(store, messages[0])
+        except ClaimLost:
+            return [False]
+        return [True]
 
     def ack_deletes(self, message: Message) -> tuple[Delete, Delete]:
         """Those of an acknowledgement, besides that of the due key, which is the value of `message.key`."""

@@ -12,13 +12,14 @@ Invariant: a claim key exists exactly while the due key's State names it, and is
 
 import math
 import re
-from collections.abc import Container
-from dataclasses import dataclass
+from collections.abc import Callable
+from contextlib import suppress
+from itertools import batched, filterfalse
 
 import msgspec
 
-from kvstore.base.errors import Invalid, Timeout
-from kvstore.operations import Compare, Delete, Found, Get, Item, Put
+from kvstore.base.errors import Invalid, KVError, Timeout
+from kvstore.operations import Compare, Delete, Found, Get, Item, Put, TxnOperation
 from kvstore.queues.messages import MICROSECONDS, Message, claim_lost
 from kvstore.queues.store import Store
 from kvstore.wire.events import Event
@@ -38,8 +39,7 @@ class State(msgspec.Struct, frozen=True, omit_defaults=True):
     error: str = ""
 
 
-@dataclass(frozen=True)
-class Entry:
+class Entry(msgspec.Struct, frozen=True, gc=False):
     """A due key, as it was read."""
 
     key: bytes
@@ -91,40 +91,50 @@ class Partition:
         ready_at = int(match[1], 16) / MICROSECONDS if state.timed else 0.0
         return Entry(record.key, record.mod_revision, match[2].decode(), state, ready_at)
 
-    async def head(self, store: Store, limit: int, skip: Container[bytes]) -> list[Entry]:
-        """The first entries whose keys are not in `skip`. Empty only if there are none."""
+    async def head(self, store: Store, limit: int, skip: Callable[[Entry], bool]) -> tuple[list[Entry], bytes | None]:
+        """The first entries that are not skipped, if there are any, and the key at which more may follow."""
         start: bytes | None = self.due
-        while start is not None:
+        entries: list[Entry] = []
+        while start is not None and not entries:
             # Current whatever the client's read mode: a stale page could miss a write from before a watch.
             page = await store.scan_page(
                 start=start, end=self.due + b"\xff", limit=min(limit, PAGE_KEYS), max_staleness=0
             )
-            if entries := [self.entry(item) for item in page.items if item.key not in skip]:
-                return entries
-            start = page.cursor
-        return []
+            entries, start = list(filterfalse(skip, map(self.entry, page.items))), page.cursor
+        return entries, start
 
-    async def claim(self, store: Store, entry: Entry, visibility: float) -> Message | None:
-        """Returns None if another consumer was first.
+    async def claim(self, store: Store, entries: list[Entry], visibility: float) -> list[Message | None] | None:
+        """Claim all the entries, or return None if another consumer was first for any. A message may be gone by then.
 
         Invariant: a request that may have taken effect is repeated without a time limit, to learn its outcome.
         """
-        attempt = entry.state.attempts + 1
-        due, claim = self.hold(entry.id, attempt, f"{store.random.getrandbits(64):016x}", store.time() + visibility)
-        read = Get(0, self.body_key(entry.id))
-        unchanged, steps = [_unchanged(entry)], [*self._remove(entry), due, claim, read]
+        deadline, receipt = store.time() + visibility, f"{store.random.getrandbits(64):016x}"
+        holds = [self.hold(entry.id, entry.state.attempts + 1, receipt, deadline) for entry in entries]
+        steps: list[TxnOperation] = []
+        proofs: list[Put | Get] = []  # for each message, its claim key and its body
+        for entry, (due, claim) in zip(entries, holds, strict=True):
+            steps += *self._remove(entry), due
+            proofs += claim, Get(0, self.body_key(entry.id))
+        unchanged, steps = [_unchanged(entry) for entry in entries], [*steps, *proofs]
         try:
             done = await store.txn(unchanged, steps, timeout=CLAIM_SECONDS)
-        except Timeout:  # only this claim writes its key, so finding it shows that the first request succeeded
-            done = await store.txn(unchanged, steps, [Get(0, claim.key), read], timeout=math.inf)
-        written, body = done.results[-2:] or (None, None)
-        token = written.mod_revision if isinstance(written, Found) else written
-        if not isinstance(token, int):
+        except Timeout:  # only this claim writes its keys, so finding one shows that the first request succeeded
+            done = await store.txn(unchanged, steps, [Get(0, one.key) for one in proofs], timeout=math.inf)
+        results = done.results[-len(proofs) :]
+        if not any(results[::2]):
             return None
-        if not isinstance(body, Found):  # an operator deleted the message
-            await store.txn([], [Delete(0, due.key), Delete(0, claim.key)])
-            return None
-        return Message(entry.id, body.value, attempt, claim.key, token, due.key, store.keyspace)
+        messages: list[Message | None] = []
+        for entry, (due, claim), (written, body) in zip(entries, holds, batched(results, 2, strict=True), strict=True):
+            token, message = written.mod_revision if isinstance(written, Found) else written, None
+            if isinstance(token, int) and isinstance(body, Found):
+                message = Message(
+                    entry.id, body.value, entry.state.attempts + 1, claim.key, token, due.key, store.keyspace
+                )
+            elif token is not None:  # an operator deleted the message
+                with suppress(KVError):  # its next claim tries again
+                    await store.txn([], [Delete(0, due.key), Delete(0, claim.key)])
+            messages.append(message)
+        return messages
 
     async def unclaim(self, store: Store, entry: Entry, message: Message) -> None:
         """Undo a claim that no caller received. The message gets back its place and its attempt."""
@@ -147,13 +157,16 @@ class Partition:
 async def replace_claim(store: Store, message: Message, writes: Writes) -> None:
     """Delete the message's due key and apply the writes, if the delivery is still current. Raises ClaimLost."""
     while True:
-        current = Compare(message.key, "value", "==", message._due_key)
-        done = await store.txn([current], [Delete(0, message._due_key), *writes], [Get(0, message.key)])
+        done = await store.txn([is_current(message)], [Delete(0, message._due_key), *writes], [Get(0, message.key)])
         if done.failed is None:
             return
         if not isinstance(claim := done.results[0], Found):
             raise claim_lost(message)
         message._due_key = claim.value  # an extension was concurrent, or had an unknown outcome
+
+
+def is_current(message: Message) -> Compare:
+    return Compare(message.key, "value", "==", message._due_key)
 
 
 def _unchanged(entry: Entry) -> Compare:

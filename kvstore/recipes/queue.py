@@ -1,5 +1,6 @@
 """A durable work queue with at-least-once delivery. See docs/queues.md. Its logic is in kvstore/queues."""
 
+import asyncio
 from collections.abc import Sequence
 from contextlib import aclosing
 from functools import partial
@@ -7,6 +8,7 @@ from functools import partial
 from prometheus_client import CollectorRegistry
 
 from kvstore.client import Client, Invalid, SyncClient, SyncTransaction, TLSError, Transaction
+from kvstore.queues.batches import BATCH_MAX, Batches
 from kvstore.queues.consumer import Consumer
 from kvstore.queues.control import QueueControl
 from kvstore.queues.messages import DeadLetter, Message, QueueCounts, claim_lost
@@ -108,7 +110,7 @@ class Queue[C: Client | SyncClient](Recipe[C]):
         timeout, visibility = checked_timeout(timeout), self._control.checked_visibility(visibility)
         partitions = await self._control.partitions(kv, create=True)
         if self._consumer is None or self._consumer[0] is not kv:  # a SyncClient has a new Client after a fork
-            self._consumer = kv, _new_consumer(kv, self._control, partitions)
+            self._consumer = kv, _new_consumer(kv, self._control, partitions, of_loop=False)
         return await self._consumer[1].claim(kv, timeout, visibility)
 
     @bridged
@@ -182,17 +184,26 @@ class Queue[C: Client | SyncClient](Recipe[C]):
 
 async def _source(kv: Client, control: QueueControl) -> Source:
     partitions = await control.partitions(kv, create=True)
-    consumer, visibility = _new_consumer(kv, control, partitions), control.settings.visibility
+    consumer, visibility = _new_consumer(kv, control, partitions, of_loop=True), control.settings.visibility
+    acks, ack_all = Batches[Message, bool](spawn), partial(control.ack_all, kv)
+
+    async def ack(message: Message) -> None:
+        most = 1 if message.handling.settling else BATCH_MAX  # it is probably gone, and would fail its batch
+        share = acks.add(message.id[:2], message, ack_all, most)  # an id begins with its partition
+        await asyncio.wait([share.task])
+        if not share.result():
+            raise claim_lost(message)
+
     return Source(
         name=control.name.decode(errors="replace"),
         visibility=visibility,
         new_key=partitions[0].bodies,
         claim=partial(consumer.claim, kv, None, visibility, waits_for_room=False),  # the loop reports it
         extend=partial(control.extend, kv),
-        ack=partial(control.ack, kv),
+        ack=ack,
         nack=partial(control.nack, kv),
         release=partial(control.release, kv),
-        undone=consumer.undone,
+        close=consumer.close,
     )
 
 
@@ -201,5 +212,5 @@ def _check_keyspace(kv: Client, message: Message) -> None:
         raise Invalid(f"the message is of keyspace {message.keyspace!r}: use a Queue of kv.in_keyspace() for it")
 
 
-def _new_consumer(kv: Client, control: QueueControl, partitions: list[Partition]) -> Consumer:
-    return Consumer(kv, partitions, control.settings.max_attempts, spawn, final=(TLSError,))
+def _new_consumer(kv: Client, control: QueueControl, partitions: list[Partition], *, of_loop: bool) -> Consumer:
+    return Consumer(kv, partitions, control.settings.max_attempts, spawn, final=(TLSError,), of_loop=of_loop)

@@ -2,6 +2,8 @@
 
 Invariant: a slot claims a message only when it is free, and is free only when its handler has ended. A thread that
            exceeds its timeout is replaced instead, but each slot leaves at most one behind.
+Invariant: a slot claims its next message while it acknowledges the last. A lone slot's handler waits for both, so that
+           one which crashes the process costs no other message an attempt.
 Invariant: a handler that found no room keeps its slot and its claim until there is room; see no_room.py.
 Invariant: a message is acknowledged only if its handler returned without having seen that it was lost.
 """
@@ -30,7 +32,8 @@ from kvstore.recipes.retrier import Retrier
 from kvstore.recipes.tasks import detach_decimal, first, has_left_a_thread, is_closing, is_ctrl_c, spawn, stop
 from kvstore.recipes.turns import SlotTurn, Turns
 
-CLAIMS_MAX = 16  # in flight: each scans past the entries that the others chose
+CLAIMS_MAX = 128  # in flight: a scan must get past their entries
+HANDOVER_SECONDS = 1.0  # the longest that a lone slot's handler waits for the last acknowledgement
 CLEANUP_SECONDS = 5.0  # after the shutdown timeout, for cancelled handlers to end and their messages to return
 
 Handler = Callable[[Message], object]
@@ -50,7 +53,7 @@ class Source:
     ack: Callable[[Message], Awaitable[None]]
     nack: Callable[[Message, str], Awaitable[bool]]
     release: Callable[[Message], Awaitable[None]]  # makes the message ready, and gives back its attempt
-    undone: Callable[[], Awaitable[None]]  # waits until cancelled claims have returned their messages
+    close: Callable[[], Awaitable[None]]  # also waits until cancelled claims have returned their messages
 
 
 @dataclass(frozen=True)
@@ -63,6 +66,10 @@ class Work:
     shutdown_timeout: float
     timeout: float | None
     registry: CollectorRegistry
+
+
+class _StillRunning(Exception):
+    """The shutdown timeout has passed, and the handler's thread cannot be stopped."""
 
 
 class Slots:
@@ -85,6 +92,7 @@ class Slots:
         self._claims = asyncio.Semaphore(CLAIMS_MAX)
         self._busy: dict[int, Message] = {}  # by slot
         self._left_behind: dict[int, asyncio.Task[BaseException | None]] = {}  # by slot: the thread's last handler
+        self._acknowledging: dict[asyncio.Task[None], Message] = {}  # at most two for each slot
         self._closing = False
         self._expired = self._loop.create_future()  # done when the shutdown timeout has passed
         self._retrier = Retrier(kv, log, metrics.errors.inc, final=(ClaimLost,))
@@ -99,20 +107,21 @@ class Slots:
             if slot not in self._busy:
                 task.cancel()
         try:
-            await asyncio.wait(self._tasks, timeout=0 if at_once else self._shutdown_timeout)
+            await asyncio.wait([*self._tasks, *self._acknowledging], timeout=0 if at_once else self._shutdown_timeout)
         finally:
             self._expired.set_result(None)
-            undone = asyncio.ensure_future(self._source.undone())
+            tasks = [*self._tasks, *self._acknowledging, asyncio.ensure_future(self._source.close())]
             try:
-                await asyncio.wait([*self._tasks, undone], timeout=CLEANUP_SECONDS)
+                await asyncio.wait(tasks, timeout=CLEANUP_SECONDS)
             finally:
-                for message in self._busy.values():
+                for message in (*self._busy.values(), *self._acknowledging.values()):
                     self._warn(message, "is left claimed at shutdown, and returns after its visibility timeout")
-                await stop(*self._tasks, *self._left_behind.values(), undone)
+                await stop(*tasks, *self._left_behind.values())
 
     async def _serve(self, slot: int) -> None:
         turn = None if self._turns is None else SlotTurn(self._turns, self._kv.keyspace)
         claim = partial(self._source.claim, turn)
+        acknowledging: asyncio.Task[None] | None = None
         while not self._closing:
             async with self._claims:
                 message = await self._persist("claim", claim)
@@ -120,19 +129,41 @@ class Slots:
             if len(self._tasks) < self._count and not self._closing:
                 self._tasks.append(spawn(self._serve(len(self._tasks))))
             self._busy[slot] = message
-            outcome, overran = "lost", None
+            earlier, acknowledging, outcome, overran = acknowledging, None, "lost", None
             try:
+                if earlier is not None and self._count == 1:  # not for long: another partition's shard may be down
+                    await first(earlier, timeout=min(HANDOVER_SECONDS, self._source.visibility / 3))
                 with self._metrics.running.track_inprogress():
-                    outcome, overran = await self._deliver(message, turn)
+                    error, overran = await self._deliver(message, turn)
+                    if error is None and not (message.handling.abandoned or self._closing):
+                        acknowledging = spawn(self._acknowledge(message))
+                        self._acknowledging[acknowledging] = message
+                        acknowledging.add_done_callback(self._acknowledging.pop)
+                    else:
+                        outcome = await self._settle(message, error)
             except ClaimLost:
                 self._warn(message, "lost its claim")
+            except _StillRunning:
+                self._warn(message, "is still being handled, and returns after its visibility timeout")
             finally:
                 if turn is not None:
                     turn.release()
                 del self._busy[slot]
-                self._metrics.messages[outcome].inc()
+                if acknowledging is None:
+                    self._metrics.messages[outcome].inc()
             if overran is not None:
                 await self._leave_behind(slot, overran)
+            if earlier is not None:
+                await first(earlier)
+
+    async def _acknowledge(self, message: Message) -> None:
+        outcome = "lost"
+        try:
+            outcome = await self._settle(message, None)
+        except ClaimLost:
+            self._warn(message, "lost its claim")
+        finally:
+            self._metrics.messages[outcome].inc()
 
     async def _leave_behind(self, slot: int, handling: asyncio.Task[BaseException | None]) -> None:
         if (earlier := self._left_behind.get(slot)) is not None and not earlier.done():
@@ -147,8 +178,8 @@ class Slots:
 
     async def _deliver(
         self, message: Message, turn: Turn | None
-    ) -> tuple[str, asyncio.Task[BaseException | None] | None]:
-        """The outcome, and the handler if its thread has exceeded the timeout."""
+    ) -> tuple[BaseException | None, asyncio.Task[BaseException | None] | None]:
+        """The handler's error, and the handler if its thread has exceeded the timeout."""
         if message.deadline <= self._kv.time():  # an outage delayed the claim, so another consumer may have it
             await self._extend_late(message, turn)
         began, overran, state = self._loop.time(), None, message.handling
@@ -172,8 +203,7 @@ class Slots:
                 elif timed_out:
                     overran = handling
                 else:
-                    self._warn(message, "is still being handled, and returns after its visibility timeout")
-                    return "lost", None
+                    raise _StillRunning
         finally:
             self._metrics.seconds.observe(self._loop.time() - began)
             extending.cancel()
@@ -192,11 +222,7 @@ class Slots:
             error = None
         elif self._timeout is not None and self._loop.time() - began > self._timeout:
             self._warn(message, "ended after its timeout, which could not stop it because the event loop was blocked")
-        try:
-            return await self._settle(message, error), overran
-        except ClaimLost:
-            self._warn(message, "lost its claim")
-            return "lost", overran
+        return error, overran
 
     async def _extend_late(self, message: Message, turn: Turn | None) -> None:
         if turn is not None:

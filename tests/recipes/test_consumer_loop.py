@@ -16,24 +16,10 @@ from prometheus_client import CollectorRegistry
 from jepsen import simulate
 from kvstore.client import Client, Forbidden, Invalid
 from kvstore.queues.partition import Partition
-from kvstore.recipes import Queue, QueueCounts, tasks
+from kvstore.recipes import Queue, QueueCounts
 from kvstore.testing import LocalCluster, ThreadedCluster
 from kvstore.testing.polling import eventually, until
-
-EMPTY = QueueCounts(0, 0, 0, 0)
-
-
-def simulated(program):
-    async def main(cluster):
-        async with cluster.client() as kv, asyncio.timeout(300):
-            await program(cluster, kv)
-            await asyncio.sleep(1)
-            assert not tasks._running & asyncio.all_tasks()
-
-    def test():
-        simulate(main, seeds=1, faults=False, nodes=1)
-
-    return test
+from tests.recipes.queues import EMPTY, reach, simulated
 
 
 async def filled(kv, count=1, **options):
@@ -41,13 +27,6 @@ async def filled(kv, count=1, **options):
     for number in range(count):
         await queue.enqueue(str(number))
     return queue
-
-
-async def reach(cluster, queue, counts):
-    async def reached():
-        return await queue.counts() == counts
-
-    await cluster.until(reached)
 
 
 @simulated

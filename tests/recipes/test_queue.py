@@ -11,6 +11,7 @@ from kvstore.client import Client, FenceLost, Invalid, Timeout, Unavailable
 from kvstore.client.nesting import writes_allowed
 from kvstore.queues.partition import Partition, State
 from kvstore.recipes import ClaimLost, Queue, QueueCounts, tasks
+from tests.recipes.queues import count_calls
 from tests.recipes.simulated import partition, started
 from tests.server.service.watch_world import run
 
@@ -29,15 +30,7 @@ def simulate(scenario):
 
 @pytest.fixture
 def calls(monkeypatch):
-    counts = Counter()
-    for name in ("txn", "scan_page", "watch"):
-
-        def counted(*arguments, name=name, original=getattr(Client, name), **options):
-            counts[name] += 1
-            return original(*arguments, **options)
-
-        monkeypatch.setattr(Client, name, counted)
-    return counts
+    return count_calls(monkeypatch)
 
 
 async def drain(queue):

@@ -50,7 +50,7 @@ class Remote:
 
     async def waiters(self, count, query="", **options):
         tasks = [asyncio.create_task(self.call(f"/claim?wait=60{query}", **options)) for _ in range(count)]
-        await until(lambda: sum(one._waiters for one in consumers(self.api)) >= count)
+        await until(lambda: sum(len(one._waiters) for one in consumers(self.api)) >= count)
         return tasks
 
 
@@ -238,6 +238,7 @@ async def test_waiters_share_one_consumer(api, queue, monkeypatch):
         monkeypatch.setattr(QueueStore, name, counted)
     await queue.library.claim(0)
     waiters = await queue.waiters(20)
+    await until(lambda: calls)  # the watch opens in a task of its own
     assert calls == {"watch": 1}
     ids = [await queue.library.enqueue("m") for _ in waiters]
     assert sorted(body["id"] for _, body in await asyncio.gather(*waiters)) == ids

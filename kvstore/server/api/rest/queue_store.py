@@ -31,7 +31,7 @@ from kvstore.operations.snapshots import (
     SnapshotToken,
     TakeMoment,
 )
-from kvstore.queues.consumer import RETRY_SECONDS, TRANSIENT
+from kvstore.queues.head import RETRY_SECONDS, TRANSIENT
 from kvstore.server.api.rest.arguments import Session
 from kvstore.server.api.rest.call import single
 from kvstore.server.api.rest.cursors import Span
