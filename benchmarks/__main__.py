@@ -47,7 +47,10 @@ def make_parser() -> argparse.ArgumentParser:
     parser.add_argument(
         "--postgres", type=lambda name: program(f"{name}/initdb").parent, help="PostgreSQL's bin directory; adds DBOS"
     )
-    parser.add_argument("--sdk-python", type=program, default=sys.executable, help="a Python with temporalio and dbos")
+    parser.add_argument("--nats", type=program, help="nats-server 2.10 or newer; adds JetStream to queues")
+    parser.add_argument(
+        "--sdk-python", type=program, default=sys.executable, help="a Python with temporalio, dbos, nats-py and uvloop"
+    )
     return parser
 
 

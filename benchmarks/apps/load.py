@@ -11,6 +11,7 @@ import sys
 import time
 import uuid
 from collections.abc import Awaitable, Callable
+from functools import partial
 
 CALLERS_MAX = 256
 STEPS = (1, 2, 3)
@@ -46,8 +47,13 @@ async def run(execute: Execute, callers: int, seconds: float) -> list[float]:
 
 
 async def serve(version: str, execute: Execute) -> None:
+    await answer(version, partial(run, execute))
+
+
+async def answer(version: str, load: Callable[..., Awaitable[object]]) -> None:
+    """Each request holds the keyword arguments of `load`."""
     with os.fdopen(os.dup(1), "w") as replies:
         os.dup2(2, 1)  # an SDK may log to stdout
         print(json.dumps(version), file=replies, flush=True)
         while line := await asyncio.to_thread(sys.stdin.readline):
-            print(json.dumps(await run(execute, **json.loads(line))), file=replies, flush=True)
+            print(json.dumps(await load(**json.loads(line))), file=replies, flush=True)

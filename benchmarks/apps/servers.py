@@ -54,9 +54,12 @@ class Child:
 
     async def load(self, callers: int, seconds: float) -> list[float]:
         """Call `load.run` in an application process."""
+        return list(await self.ask(callers=callers, seconds=seconds))
+
+    async def ask(self, **arguments: object) -> Any:
         assert self.process.stdin is not None
-        self.process.stdin.write(json.dumps({"callers": callers, "seconds": seconds}).encode() + b"\n")
-        return list(await self.receive())
+        self.process.stdin.write(json.dumps(arguments).encode() + b"\n")
+        return await self.receive()
 
 
 @contextlib.asynccontextmanager
@@ -119,6 +122,26 @@ async def postgres(programs: Path, folder: Path) -> AsyncIterator[str]:
     async with spawn(log, programs / "postgres", "-D", data, *flags, stop=signal.SIGQUIT, **account) as server:
         await server.logged("ready to accept connections")
         yield f"postgresql://bench@127.0.0.1:{port}/bench"
+
+
+@contextlib.asynccontextmanager
+async def nats(program: Path, folder: Path, *, syncs: bool) -> AsyncIterator[tuple[str, list[int]]]:
+    """Yield the URLs and process ids of three JetStream servers. Unless it `syncs`, it confirms before fsync."""
+    clients, routes = ([f"127.0.0.1:{free_port()}" for _ in range(3)] for _ in range(2))
+    async with contextlib.AsyncExitStack() as stack:
+        children = []
+        for number, (client, route) in enumerate(zip(clients, routes, strict=True)):
+            settings = {
+                "server_name": f"s{number}",
+                "listen": client,
+                "jetstream": {"store_dir": f"s{number}", **({"sync_interval": "always"} if syncs else {})},
+                "cluster": {"name": "bench", "listen": route, "routes": [f"nats://{one}" for one in routes]},
+            }
+            (file := folder / f"nats{number}.json").write_text(json.dumps(settings))
+            children.append(await stack.enter_async_context(spawn(file.with_suffix(".log"), program, "-c", file)))
+        for child in children:
+            await child.logged("metadata leader")
+        yield ",".join(f"nats://{one}" for one in clients), [child.process.pid for child in children]
 
 
 def _make_data_directory(data: Path) -> dict[str, Any]:

@@ -10,6 +10,7 @@ import random
 from collections.abc import Awaitable, Callable, Iterator
 from contextlib import AsyncExitStack
 from dataclasses import dataclass
+from functools import partial
 from typing import NamedTuple
 
 from benchmarks import grpc_client
@@ -18,6 +19,7 @@ from kvstore.client import Client
 from kvstore.server.api.etcd import messages as pb
 
 WAVE = 256  # callers of a batched load
+SLOTS = 64  # of a consumer loop
 SCANNED_KEYS = 10
 TXN_PUTS = 128
 FILL_KEYS = 1_024  # at once
@@ -181,6 +183,26 @@ async def _queued_workflows(target: Target) -> Work:
     return Work(execute)
 
 
+async def _messages(name: str, target: Target) -> Work:
+    """From the enqueue to the handler of a waiting consumer loop. The wave includes the acknowledgements."""
+    from kvstore.recipes import Message, Queue
+
+    handled, queue = asyncio.Queue[bytes](), Queue(target.kv, name, visibility=LEASE_SECONDS)
+
+    async def handle(message: Message) -> None:
+        handled.put_nowait(message.value)
+
+    async def send() -> None:
+        await queue.enqueue(VALUE)
+        _expect(await handled.get() == VALUE, "a handler got the wrong value")
+
+    async def check() -> None:
+        _expect(await target.kv.count(prefix=name + "/{queue-") == 0, "a message was not acknowledged")
+
+    await target.stack.enter_async_context(queue.consume(handle, concurrency=SLOTS))
+    return Work(send, check)
+
+
 LOADS = {
     load.name: load
     for load in (  # those with equal `shards` share a cluster, in this order
@@ -193,6 +215,8 @@ LOADS = {
         Load("lone etcd Txn", _etcd_updates, 32),
         Load("put in a Txn of 128", _etcd_new_keys, 8, 1, TXN_PUTS, flush_row="put in a Txn of 128: flush"),
         Load("queued workflow", _queued_workflows, 8, warm_up_waves=2, caller_row="queued workflow: library"),
+        Load("lone message", partial(_messages, "lone"), 16, caller_row="lone message: library"),
+        Load("batched message", partial(_messages, "batched"), 4, SLOTS, caller_row="batched message: library"),
         Load("put on 64 shards", _puts, 8, WAVE, shards=64),
     )
 }

@@ -26,6 +26,7 @@ from benchmarks.subjects import (
     memory,
     nodes,
     overload,
+    queues,
     read_modes,
     releases,
     repair,
@@ -73,6 +74,7 @@ SUBJECTS = {
     "watches": Subject(watches.measure, 45, "latency, fan-out, memory and mass expiry", uses_etcd=True),
     "transactions": Subject(transactions.measure, 70, "commits, locks and leases", uses_etcd=True),
     "counters": Subject(counters.measure, 45, "transactions that increment one counter, beside separate ones"),
+    "queues": Subject(queues.measure, 120, "producers and consumers, beside NATS JetStream"),
     # uvloop cannot start PostgreSQL as another user.
     "workflows": Subject(workflows.measure, 110, "beside Temporal and DBOS", new_loop=asyncio.new_event_loop),
     "workers": Subject(workers.measure, 240, "queued runs beside release 0.4.0, and what strict costs"),

@@ -162,7 +162,7 @@ def test_an_unusable_file_gives_no_verdict(cost, change, problem):
 
 def test_an_update_of_selected_rows_keeps_the_others(cost):
     cost.add(-100)
-    assert cost("--only", ROW, "--only", "batched", "--update") == 0
+    assert cost("--only", ROW, "--only", "batched put", "--update") == 0
     assert cost.asked == (ROOT, [ROW, "batched put", "batched put: flush"])
     assert list(budget.read(cost.file).rows) == ROWS
     assert cost.figure.bytecodes == 900
