@@ -13,7 +13,9 @@ from kvstore.runs import control
 from kvstore.runs.keys import RunKeys
 from kvstore.runs.store import read_inbox
 from kvstore.server.api.rest import txn_plan
+from kvstore.server.api.rest.queue_store import QueueStore
 from kvstore.server.api.rest.txn_attempts import Attempts
+from kvstore.server.state.locks import LOCKED
 from kvstore.workflows import Worker, Workflows, wait_signal, workflow
 from tests.server.service.secured import secured, token
 
@@ -186,6 +188,21 @@ async def test_concurrent_requests_commit_once_for_each_key(trip):
     )
     assert results == results[:4] * 3
     assert (sum(one[1]["created"] for one in results[:4]), await trip.effects()) == (1, (4, 4, 4))
+
+
+async def test_a_plan_waits_for_a_key_that_is_locked_beside_others(trip, monkeypatch):
+    query, locked = QueueStore._in_turn, []
+
+    async def partly_locked(store, step):
+        answer = await query(store, step)
+        if type(answer) is tuple and len(answer[0]) > 1 and not locked:
+            locked.append(answer)
+            return [LOCKED, *answer[0][1:]], *answer[1:]
+        return answer
+
+    monkeypatch.setattr(QueueStore, "_in_turn", partly_locked)
+    await trip.results(trip.incr, trip.start(), trip.signal(), trip.enqueue)
+    assert locked and await trip.effects() == (1, 1, 1)
 
 
 async def test_a_full_run_learns_of_a_refusal_only_if_the_conditions_hold(trip, monkeypatch):

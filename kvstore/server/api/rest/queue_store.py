@@ -16,9 +16,9 @@ from typing import cast
 
 import msgspec
 
-from kvstore.base.errors import KVError, RateLimited, Timeout, UpgradePending
+from kvstore.base.errors import KVError, Locked, RateLimited, Timeout, UpgradePending
 from kvstore.base.key_ranges import prefix_end
-from kvstore.base.limits import DEADLINE_MS_MAX, SCAN_KEYS_MAX
+from kvstore.base.limits import DEADLINE_MS_MAX, LOCK_WAIT_MIXED_MS, SCAN_KEYS_MAX
 from kvstore.base.position import Position
 from kvstore.base.versions import Feature
 from kvstore.operations import Condition, Found, Get, Item, Page, Put, ReadOperation, Result, Txn, TxnDone, TxnOperation
@@ -112,10 +112,13 @@ class QueueStore:
         return None if found is None else found.value
 
     async def get_records(self, keys: list[bytes]) -> list[Found | None]:
-        """The keys must be of one key group, which no shard boundary divides."""
+        """The keys must be of one key group, which no shard boundary divides. It waits for locks until the deadline."""
         query = partial(self.service.query, self.keyspace, [Get(0, key) for key in keys])
-        results, _, _ = await self._in_turn(lambda left_ms: query(timeout_ms=left_ms))
-        return [cast(Found | None, single([one])) for one in results]
+        while True:
+            results, _, _ = await self._in_turn(lambda left_ms: query(timeout_ms=left_ms))
+            with suppress(Locked):  # the router repeats a read only if all its keys are locked
+                return [cast(Found | None, single([one])) for one in results]
+            await asyncio.sleep(LOCK_WAIT_MIXED_MS / 1_000)
 
     async def scan_page(
         self,
