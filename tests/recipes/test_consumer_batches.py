@@ -233,7 +233,10 @@ def test_an_entry_that_comes_back_with_its_old_revision_is_claimed_again(monkeyp
             monkeypatch.setattr(Partition, "claim", claim)
 
         monkeypatch.setattr(Partition, "claim", undone_later)
-        await queue.ack(await queue.claim(0))
+        message = await queue.claim(0)
+        assert Partition.claim is claim, "the first claim did not report the entry as gone"
+        assert (message.value, message.attempt) == (b"m", 1)
+        await queue.ack(message)
 
     simulated(program)()
 
