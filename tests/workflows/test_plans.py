@@ -1,152 +1,101 @@
-"""The plans for models and dataclasses give exactly what the general writer, reader and copier give."""
+"""The plans for dataclasses store the same bytes, and give the same values and breaches, as the writer and reader."""
 
-import copy
 import dataclasses
 import enum
 import random
-from collections import Counter
-from datetime import UTC, date, datetime, time, timedelta
+from datetime import date, datetime, time, timedelta
 from decimal import Decimal
-from typing import Annotated, Any, Literal
+from typing import Annotated, Any
 from uuid import UUID
 
-import pydantic
+import msgspec
 import pytest
 
 from kvstore.workflows import PayloadError
-from kvstore.workflows.values import copies, payload, plans, writer
+from kvstore.workflows.values import payload, plans, reader, snapshots
 from kvstore.workflows.values.checks import Notices
 from kvstore.workflows.values.instances import ClassLayout
-from tests.workflows.payloads import BERLIN, payloads_of_0_6, signature
+from tests.workflows.payloads import BERLIN, TOKYO, payloads_of_0_6, signature
 
-
-class Size(enum.StrEnum):
-    SMALL = "s"
-
-
-MOMENTS = [datetime(2030, 1, 1, tzinfo=zone, fold=fold) for zone in (UTC, BERLIN, None) for fold in (0, 1)]
-FIELDS = [
-    (int, [1]),
-    (float, [0.5, 1]),
-    (str, ["s"]),
-    (bytes, [b"b"]),
-    (int | str | None, [1, "s", None]),
-    (Any, [1, None, [1], Decimal(1)]),
-    (Decimal, [Decimal("1.10")]),
-    (Decimal | str, [Decimal("1.10"), "1.10"]),
-    (UUID, [UUID(int=1)]),
-    (date, [date(2030, 1, 1)]),
-    (datetime, MOMENTS),
-    (time, [time(1), time(1, tzinfo=BERLIN)]),
-    (timedelta, [timedelta(1)]),
-    (Size, [Size.SMALL]),
-    (Literal["s", 1], ["s", 1]),
-    (Annotated[int, pydantic.Field(gt=0)], [1]),
-    (tuple[int, ...], [(1, 2)]),
-    (dict[str, int], [{"a": 1}, Counter("a")]),
+Kind = enum.Enum("Kind", {"A": "a", "B": "b"})
+KINDS = [  # as later deployments may define it
+    enum.Enum("Kind", {"A": "b", "B": "a"}),
+    enum.Enum("Kind", {"C": "a", "B": "b"}),
+    enum.Enum("Kind", {"A": 1, "B": "b"}),
+    enum.IntEnum("Kind", {"A": 1, "B": 2}),
+    enum.StrEnum("Other", {"A": "a", "B": "b"}),
+    enum.Flag("Kind", {"A": 1, "B": 2}),
 ]
 
 
-class Shape:
-    """A hint and its values. Two shapes of one seed have classes of the same names, and differ by `changes`."""
-
-    def __init__(self, rng, changes, depth, path="R"):
-        self.rng, self.form = rng, rng.choice(["field"] * 3 + ["list", "dict", "optional", "record"] * depth)
-        self.form = "record" if path == "R" else self.form
-        if self.form == "field":
-            self.hint, self.values = rng.choice(FIELDS)
-            if changes and changes.random() < 0.2:
-                self.hint = changes.choice(FIELDS)[0]
-        elif self.form == "record":
-            self.parts = {name: Shape(rng, changes, depth - 1, path + name) for name in "abc"[: rng.randint(1, 3)]}
-            hints = {name: part.hint for name, part in self.parts.items()}
-            if rng.random() < 0.7:
-                self.hint = pydantic.create_model(path, **{name: (hint, None) for name, hint in hints.items()})
-            else:
-                self.hint = dataclasses.make_dataclass(path, hints.items(), slots=rng.random() < 0.3)
-        else:
-            self.item = Shape(rng, changes, depth - 1, path + "_")
-            hint = self.item.hint
-            self.hint = {"list": list[hint], "dict": dict[str, hint], "optional": hint | None}[self.form]
-
-    def value(self, *, may_misfit=False):
-        rng = self.rng
-        if may_misfit and rng.random() < 0.05:
-            return rng.choice(rng.choice(FIELDS)[1])
-        match self.form:
-            case "field":
-                return rng.choice(self.values)
-            case "list":
-                return [self.item.value(may_misfit=True) for _ in range(rng.randrange(3))]
-            case "dict":
-                return {key: self.item.value(may_misfit=True) for key in "xy"[: rng.randrange(3)]}
-            case "optional":
-                return rng.choice([None, self.item.value()])
-        values = {name: part.value(may_misfit=True) for name, part in self.parts.items()}
-        if dataclasses.is_dataclass(self.hint):
-            return self.hint(**values)
-        return self.hint.model_construct(set(rng.sample(sorted(values), rng.randint(0, len(values)))), **values)
+@dataclasses.dataclass
+class Part:
+    kind: Kind
 
 
-def described(value):
-    if isinstance(value, pydantic.BaseModel):
-        return type(value), sorted(value.model_fields_set), described(vars(value))
-    if dataclasses.is_dataclass(value):
-        return type(value), [described(getattr(value, one.name)) for one in dataclasses.fields(value)]
-    if isinstance(value, dict | list | tuple):
-        return type(value), [described(one) for one in (value.items() if isinstance(value, dict) else value)]
-    return repr(value)
+@dataclasses.dataclass
+class LargerPart(Part):
+    size: int = 1
 
 
-def outcome(value, written_as, read_as, payloads):
-    try:
-        data = signature(written_as).encode_result(value, payloads)
-    except PayloadError as error:
-        return str(error)
-    with Notices("the value") as notices:
+FIELDS = [
+    *((int, 1), (float, 1), (float, 0.5), (bool, True), (str, "a"), (bytes, b"a"), (int | str, "1"), (Any, (1,))),
+    *((Decimal, Decimal("1.10")), (UUID, UUID(int=5)), (date, date(2030, 1, 1)), (timedelta, timedelta(1))),
+    *((datetime, TOKYO), (datetime, datetime(2030, 1, 1, fold=1)), (time, time(1, tzinfo=BERLIN)), (time, time(1))),
+    *((Kind, Kind.A), (Kind | None, Kind.B), (Kind | None, None), (list[Kind], [Kind.A]), (list[Kind], (Kind.A,))),
+    *((Part, Part(Kind.A)), (Part, LargerPart(Kind.B)), (LargerPart, LargerPart(Kind.A)), (list[Part], [])),
+    *((Annotated[int, msgspec.Meta(gt=1)], 1), *((one, one.B) for one in KINDS)),
+]
+
+
+def draw(rng):
+    """An instance, and the class by which it is read, which may have changed."""
+    fields = dict(zip("abc", [rng.choice(FIELDS), rng.choice(FIELDS), (Kind, Kind.A)], strict=True))
+    hints, options = {name: hint for name, (hint, _) in fields.items()}, {"slots": rng.random() < 0.3}
+    value = dataclasses.make_dataclass("Line", hints.items(), **options)(*(one for _, one in fields.values()))
+    match rng.randrange(12):
+        case 0:
+            hints["a"] = rng.choice(FIELDS)[0]
+        case 1:
+            hints["c"] = rng.choice(KINDS)
+        case 2:
+            del hints["b"]
+        case 3:
+            hints["d"] = hints.pop("b")
+        case 4:
+            options["namespace"] = {"__post_init__": lambda self: setattr(self, "a", None)}
+        case 5 if not options["slots"]:
+            value.other = [1]
+        case 6:
+            del value.b
+    return value, dataclasses.make_dataclass("Line", hints.items(), **options)
+
+
+def outcome(value, kind, payloads):
+    data = signature(list[type(value)]).encode_result([value], payloads)
+    with Notices("it") as notices:
         try:
-            read, validated = payloads.read(data, read_as, "the value")
+            (read,), validated = payloads.read(data, list[kind], "it")
         except PayloadError as error:
             return data, str(error)
-    return data, described(read), validated, notices.breaches, notices.restored
+    return data, type(read), repr(snapshots.fields_of(read)), validated, notices.breaches, notices.restored
 
 
-@pytest.mark.filterwarnings("ignore:Pydantic serializer warnings")
-@pytest.mark.parametrize("seed", range(4))
-def test_a_plan_changes_no_outcome(seed, monkeypatch):
-    planned = 0
-    for number in range(40 * seed, 40 * seed + 40):
-        shape, changed = (Shape(random.Random(number), changes, 3) for changes in (None, random.Random(number)))
-        for value in shape.value(), shape.value():
-            cases = [(value, shape.hint, one.hint, payload.PLAIN) for one in (shape, changed)]
-            cases.append((value, shape.hint, shape.hint, payloads_of_0_6()))
-            outcomes = [outcome(*case) for case in cases]
-            with monkeypatch.context() as patch:
-                patch.setattr(plans, "build", lambda *_: None)
-                patch.setattr(ClassLayout, "is_plain", lambda *_: False)
-                patch.setattr(writer, "_is_only_named", lambda _: False)
-                assert outcomes == [outcome(*case) for case in cases], (number, value)
-            planned += plans.build(payload.PLAIN.load(outcomes[0][0]).value, shape.hint) is not None
-            (copied,), _ = copies.copy_arguments((value,), {}, 1)
-            assert copied is not value and described(copied) == described(copy.deepcopy(value))
-    assert planned > 15
+@pytest.mark.parametrize("seed", range(3))
+def test_plans_change_no_outcome(seed, monkeypatch):
+    rng = random.Random(seed)
+    cases = [(*draw(rng), payload.PLAIN if rng.random() < 0.8 else payloads_of_0_6()) for _ in range(150)]
+    planned = [outcome(*case) for case in cases]
+    monkeypatch.setattr(plans, "build", lambda node, hint: None)
+    monkeypatch.setattr(ClassLayout, "has_only_fields", lambda self, record: False)
+    assert planned == [outcome(*case) for case in cases]
 
 
-def test_a_model_with_nested_optional_and_standard_fields_has_a_plan():
-    class Line(pydantic.BaseModel):
-        price: Decimal
-        due: date | None = None
-        size: Size = Size.SMALL
-
-    class Order(pydantic.BaseModel):
-        lines: list[Line]
-        by_name: dict[str, Line | None]
-        at: datetime
-        state: Literal["open"] = "open"
-
-    lines = [Line(price=Decimal("1.10")), Line(price=Decimal(2), due=date(2030, 1, 1))]
-    order = Order(lines=lines, by_name={"a": lines[0], "b": None}, at=MOMENTS[0])
-    node = payload.PLAIN.load(signature(Order).encode_result(order)).value
-    assert described(plans.build(node, Order)) == described(order)
-    (copied,), _ = copies.copy_arguments((order,), {}, 1)
-    assert copied.by_name["a"] is copied.lines[0] is not lines[0]
+@pytest.mark.parametrize("options", [{}, {"slots": True, "frozen": True}])
+def test_an_unchanged_dataclass_with_enums_is_not_taken_apart(options, monkeypatch):
+    fields = {"id": int, "price": Decimal, "kind": Kind | None, "parts": list[LargerPart]}
+    kind = dataclasses.make_dataclass("Line", fields.items(), **options)
+    value, one = [kind(1, Decimal("1.10"), Kind.A, [LargerPart(Kind.B)])], signature(list[kind])
+    monkeypatch.setattr(ClassLayout, "attributes_of", None)
+    monkeypatch.setattr(reader.Reader, "_record", None)
+    assert one.decode_result(one.encode_result(value)) == value
