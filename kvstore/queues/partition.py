@@ -27,6 +27,7 @@ from kvstore.wire.events import Event
 PAGE_KEYS = 1_000
 CLAIM_SECONDS = 4.0  # less than the pause after a full quota, so that the client reports that refusal at once
 MESSAGE_ID = re.compile(r"[0-9a-f]{32}")  # the partition (2 digits), the time (14) and a random number (16)
+MESSAGE_KEY = re.compile(rb"/\{queue-[0-9a-f]{2}\}/(?:body|due)/")  # follows the name of the queue
 _DUE_KEY = re.compile(rb"([0-9a-f]{14})/([0-9a-f]{32})")
 
 Writes = list[Put | Delete]

@@ -53,6 +53,9 @@ PAUSED_INDEXED = ROOT + b"paused-indexed"
 PARTITIONS = 16
 PARTITIONED = ROOT + b"00/", ROOT + b"%02d" % PARTITIONS  # the bounds of all partitions
 
+WORK_KEY = re.compile(rb"workflows/(?:\d\d/(?:due|fire|first|future|gate|held|limit|run)|cron/schedule)/")
+"""Matches the start of each key of a run or schedule that can lead a worker to execute something."""
+
 _RESERVED = re.compile(rb"[\x00-\x1f\x7f%/{}]")
 _TIMED = re.compile(
     rb"workflows/\d\d/(?:(?:due/[^/]+/[^/]+|fire/[^/]+|expiry|future|gate|started|tag/[^/]+)/"

@@ -56,6 +56,7 @@ class ImportOptions:
     ignore_field: tuple[str, ...] = ()
     allow_partial: bool = False
     allow_empty_values: bool = False
+    allow_work: bool = False
 
 
 class Record(NamedTuple):

@@ -1,4 +1,7 @@
-"""Reads the input of an import in chunks, each of which becomes one frame."""
+"""Reads the input of an import in chunks, each of which becomes one frame.
+
+Invariant: runs, schedules and messages pass only into a restored copy or with `allow_work`: the source has them too.
+"""
 
 import io
 import threading
@@ -12,7 +15,9 @@ from kvstore.cli.render import note
 from kvstore.cli.text_input import TextInput, UnreadableInput
 from kvstore.cli.transfer.completeness import IncompleteInput
 from kvstore.cli.transfer.import_formats import ImportOptions, RecordParser
+from kvstore.queues.partition import MESSAGE_KEY
 from kvstore.remote.failure import CommandFailed
+from kvstore.runs.keys import WORK_KEY
 
 CHUNK_LINES = 1_000  # a frame that a node takes in a few milliseconds
 CHUNK_BYTES = 512 * KIB  # of keys and values: large values make small frames
@@ -65,6 +70,8 @@ class Reader:
                 if isinstance(content, BadLine):
                     self.reject(line, f"record {ordinal}: {content}" if ordinal else str(content))
                     continue
+                if not self.options.allow_work and (WORK_KEY.match(content[0]) or MESSAGE_KEY.search(content[0])):
+                    raise self._repeats_work(line)
                 if ttl_ms:
                     chunk.ttls_ms[len(chunk.pairs)] = ttl_ms
                 chunk.pairs.append(content)
@@ -93,6 +100,11 @@ class Reader:
     def _bad_key(self, size: int) -> BadLine:
         advice = ", unless the keyspace was created with --long-keys" if 0 < size <= LONG_KEY_BYTES_MAX else ""
         return BadLine(f"the key has {size} bytes; it must have 1 to {self.key_bytes_max}{advice}")
+
+    def _repeats_work(self, line: int) -> CommandFailed:
+        cause = "the key belongs to a workflow run, schedule or message, whose effects a worker would repeat here"
+        hint = "for a copy, first run kvctl keyspaces declare-copy NAME; to move the work here, use --allow-work"
+        return CommandFailed("BAD_INPUT", f"{self.name}:{line}: {cause}", hint=hint, fields={"line": line})
 
     def reject(self, line: int, cause: str, code: str = "BAD_INPUT") -> None:
         if not self.skip_bad:

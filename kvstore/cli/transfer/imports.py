@@ -49,8 +49,8 @@ async def _opened(file: str) -> AsyncIterator[io.BufferedReader]:
         yield io.BufferedReader(raw, 1024 * KIB)
 
 
-async def _follow_key_limit(target: Target, reader: Reader) -> None:
-    """Let the reader stop exactly at a key that is too long. If the limit is unknown, the nodes decide."""
+async def _follow_settings(target: Target, reader: Reader) -> None:
+    """If the keyspace's settings are unknown, the nodes decide which keys are too long, and it counts as live."""
     reader.key_bytes_max = LONG_KEY_BYTES_MAX
     with contextlib.suppress(CommandFailed):
         async with target.rest() as rest:
@@ -58,6 +58,8 @@ async def _follow_key_limit(target: Target, reader: Reader) -> None:
         for row in rows:
             if row["name"] == target.keyspace and not row["long_keys"]:
                 reader.key_bytes_max = KEY_BYTES_MAX
+            if row["name"] == target.keyspace and row.get("restored_copy"):
+                reader.options = replace(reader.options, allow_work=True)
 
 
 def _encoding(_context: click.Context, _parameter: click.Parameter, name: str | None) -> str | None:
@@ -109,6 +111,9 @@ def _ignorable(_context: click.Context, _parameter: click.Parameter, names: tupl
 )
 @click.option("--allow-partial", is_flag=True, help="Accept a filtered export, a dump with a limit, or an empty input.")
 @click.option("--allow-empty-values", is_flag=True, help="Accept an etcd dump without values, and store them empty.")
+@click.option(
+    "--allow-work", is_flag=True, help="Accept workflow runs, schedules and messages, for workers to execute."
+)
 @etcd_options
 @kvctl_command
 async def import_command(
@@ -189,7 +194,7 @@ async def _checked(reader: Reader, start: int, total_bytes: int) -> Reader:
 
 async def _import_records(target: Target, reader: Reader, start: int) -> None:
     begun, total_bytes = time.monotonic(), _size_of(reader.source)
-    await _follow_key_limit(target, reader)
+    await _follow_settings(target, reader)
     if total_bytes is not None:
         reader = await _checked(reader, start, total_bytes)
     async with target.client() as client:
